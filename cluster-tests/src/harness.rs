@@ -138,6 +138,8 @@ impl Cluster {
             nodes,
             directory: directory.path().to_owned(),
             server_arguments: arguments.into_iter().map(str::to_owned).collect(),
+            // Measurements describe the default.
+            varies_replica_loops: !MachineLock::is_measuring(),
         })
         .expect("the processes can be started");
         let client = Client::new(addresses, ClientOptions::default()).expect("there are addresses");

@@ -30,6 +30,11 @@ impl MachineLock {
         }
     }
 
+    /// Whether the test on this thread has the machine to itself, because it measures something.
+    pub fn is_measuring() -> bool {
+        IS_EXCLUSIVE.get()
+    }
+
     /// Blocks until no other test holds the exclusive lock. Every cluster takes this lock when it starts.
     pub fn shared() -> Self {
         let file = (!IS_EXCLUSIVE.get()).then(|| lock(FlockArg::LockShared));

@@ -161,7 +161,7 @@ impl World {
             PermanentFault::ReplicationCutOff(node) => {
                 self.cut_off(node, Some(Traffic::Replication))
             }
-            PermanentFault::ReplicaLoopBlocked(node) => self.block_replica_loop(node),
+            PermanentFault::ReplicaLoopBlocked(node) => self.block_any_replica_loop(node),
             PermanentFault::CutOff(node) => {
                 self.cut_off(node, None);
                 if self.quorum.election.leader == Some(node) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer, Probe, ProbeResult, Pulse};
 use quorate_log::{CompactionTicket, FileWork, JournalCheckpoint, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
-use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
-use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicPartition};
+use quorate_replication::{LeaderLink, ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
+use quorate_types::{Incarnation, Lanes, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
 use super::queues::state::QueueEvent;
@@ -29,7 +29,7 @@ pub(super) enum SimEvent {
         process_id: u64,
     },
     ReplicaLoop {
-        node: NodeId,
+        loop_id: LoopId,
         process_id: u64,
         event: LoopEvent,
     },
@@ -50,7 +50,7 @@ pub(super) enum SimEvent {
     OpenStream {
         follower: NodeId,
         process_id: u64,
-        leader: NodeId,
+        link: LeaderLink,
     },
     FollowerMessageArrives {
         stream: StreamId,
@@ -214,12 +214,21 @@ pub(super) enum SimEvent {
     Queue(QueueEvent),
 }
 
+/// One replica loop of a node's process.
+#[derive(Clone, Copy)]
+pub(super) struct LoopId {
+    pub(super) node: NodeId,
+    pub(super) lanes: Lanes,
+}
+
 /// An event of a replica loop, or of the threads that work for it.
 pub(super) enum LoopEvent {
     /// The timer fires, unless it is no longer set to this time.
     Wake(Duration),
     EndTurn,
     Unblock,
+    /// The image with this index reaches the loop, some time after it has reached the node.
+    ImageArrives(usize),
     RunFlush(u64),
     ReportFlush(u64),
     RunDiskJob(u64),

@@ -111,7 +111,7 @@ impl World {
             Fault::PowerLoss => self.schedule_power_loss(node),
             Fault::PowerLossEverywhere => self.cut_power_everywhere(),
             Fault::Pause => self.pause(node, until - self.now),
-            Fault::BlockReplicaLoop => self.block_replica_loop_for(node, until - self.now),
+            Fault::BlockReplicaLoop => self.block_some_replica_loops_for(node, until - self.now),
             Fault::Shutdown => self.begin_shutdown(node),
             Fault::BreakStream => {
                 if let Some(stream) = self.draw_stream() {

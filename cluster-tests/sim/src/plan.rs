@@ -165,7 +165,7 @@ pub(super) enum PermanentFault {
     CutOff(NodeId),
     /// One node's replicas are cut off from the others, but the node reaches the quorum.
     ReplicationCutOff(NodeId),
-    /// One node's replica loop is blocked forever, but the node still sends heartbeats.
+    /// One replica loop of a node is blocked forever, but the node still sends heartbeats.
     ReplicaLoopBlocked(NodeId),
 }
 
@@ -304,6 +304,7 @@ impl Plan {
             window_bytes: rng.random_range(200..4_000),
             push_bytes: rng.random_range(100..1_500),
             checkpoint_interval: ms(rng.random_range(5..60)),
+            tail_lifetime: ms(100),
             // The remaining defaults are longer than a run, so producers can retry throughout it.
             ..Timing::default()
         };
@@ -321,7 +322,7 @@ impl Plan {
             probe_interval: ms(2),
             first_contact: ms(20),
             rebalance_interval: ms(rng.random_range(80..600)),
-            rebalance_batch: 16,
+            rebalance_batch: 2,
             rebalance_pause: SESSION_TIMEOUT * 2,
         };
         let draw_node = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));

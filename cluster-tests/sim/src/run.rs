@@ -75,10 +75,12 @@ impl World {
     /// The node that receives an event, and the ID of its process if no other process may receive it.
     fn recipient(&self, event: &SimEvent) -> Option<(NodeId, Option<u64>)> {
         match event {
+            SimEvent::ReplicaLoop {
+                loop_id,
+                process_id,
+                ..
+            } => Some((loop_id.node, Some(*process_id))),
             SimEvent::Register { node, process_id }
-            | SimEvent::ReplicaLoop {
-                node, process_id, ..
-            }
             | SimEvent::Journal {
                 node, process_id, ..
             }
@@ -164,7 +166,7 @@ impl World {
         match event {
             SimEvent::Start { node } => self.start(node),
             SimEvent::Register { node, .. } => self.register(node),
-            SimEvent::ReplicaLoop { node, event, .. } => self.handle_loop_event(node, event),
+            SimEvent::ReplicaLoop { loop_id, event, .. } => self.handle_loop_event(loop_id, event),
             SimEvent::Resume {
                 node,
                 process_id,
@@ -176,9 +178,7 @@ impl World {
             SimEvent::Resume { .. } => {}
             SimEvent::Journal { node, step, .. } => self.run_journal_step(node, step),
             SimEvent::Scrub { node } => self.scrub(node),
-            SimEvent::OpenStream {
-                follower, leader, ..
-            } => self.open_stream(follower, leader),
+            SimEvent::OpenStream { follower, link, .. } => self.open_stream(follower, link),
             SimEvent::HeldMessageArrives { stream } => self.held_message_arrives(stream),
             SimEvent::FollowerMessageArrives { stream, message } => {
                 self.follower_message_arrives(stream, message)

@@ -185,6 +185,7 @@ mutants! {
     }
     seeds_with_idle_partitions().take(1_000) => {
         beats_that_are_forgotten_before_idle_replicas_learn_of_a_close: ForgetBeatsEarly,
+        a_broken_stream_that_ends_the_subscriptions_of_other_streams: CloseAllStreams,
     }
     seeds_with_flapping_streams() => {
         a_flapping_stream_that_keeps_idle_replicas_from_their_ticks: ExtendTickDelay,
@@ -262,6 +263,7 @@ mutants! {
         a_late_request_on_a_connection_that_was_given_up: AnyConnection,
         a_sequence_that_counts_from_before_an_init: SequenceFromBeforeInit,
         outcomes_that_are_forgotten_before_all_leaders_have_settled: ForgetEarly,
+        outcomes_that_are_forgotten_before_all_loops_have_settled: SettleByHighestLoop,
         a_new_leader_that_writes_no_markers: NoMarkerAtTakeover,
         a_forgotten_outcome_that_is_guessed: GuessOutcome,
         a_producer_that_is_forgotten_with_its_open_transaction: EvictOpenProducer,

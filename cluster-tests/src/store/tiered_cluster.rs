@@ -12,6 +12,7 @@ use quorate_types::{ErrorCode, NodeId, PartitionId};
 
 use crate::command::CommandResult;
 use crate::harness::Cluster;
+use crate::machine::MachineLock;
 use crate::store::test_store::TestStore;
 use crate::view::eventually;
 
@@ -117,6 +118,7 @@ impl TieredCluster {
             nodes: plans.split_off(count),
             directory: self.processes.directory().to_owned(),
             server_arguments: self.join_flags.clone(),
+            varies_replica_loops: !MachineLock::is_measuring(),
         });
         processes.expect("the process can be started")
     }

@@ -182,6 +182,7 @@ fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() 
         ("produce-timeout", "5", "a unit: 500ms"),
         ("max-connections", "many", "max-connections = \"many\""),
         ("max-connections", "0", "max-connections = \"0\""),
+        ("replica-loops", "3", "must be 1, 2, 4 or 8"),
         ("request-bytes", "5 potatoes", "request-bytes"),
         ("listen", "7070", "listen = \"7070\""),
         ("advertise", "host:99999", "advertise = \"host:99999\""),

@@ -7,6 +7,7 @@ mod node_zero;
 mod queue_monitoring;
 mod recorded_data;
 mod recovery;
+mod replica_loops;
 mod restarts;
 mod unclean;
 mod upgrades;

@@ -154,6 +154,7 @@ impl Nodes {
             nodes: plans,
             directory: directory.path().to_owned(),
             server_arguments: flags.split(' ').map(str::to_owned).collect(),
+            varies_replica_loops: true,
         })
         .unwrap();
         let admin = Admin {

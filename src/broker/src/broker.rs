@@ -33,7 +33,8 @@ use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, TimeLookup, Timing, ToLeader};
 use quorate_store::Store;
 use quorate_types::{
-    BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, TopicPartition,
+    BrokerEpoch, Endpoint, Incarnation, Isolation, Lanes, LeaderEpoch, LoopCount, NodeId, Offset,
+    TopicPartition,
 };
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -45,6 +46,7 @@ use crate::clock::{Clock, ControllerContact};
 use crate::disk::flush_times::FlushTimes;
 use crate::disk::pressure::DiskPressure;
 use crate::disk::scrubber::ScrubConfig;
+use crate::error::StreamRefusal;
 use crate::fetch::budget::FetchBudget;
 use crate::fetch::storage_result;
 use crate::groups::Groups;
@@ -55,7 +57,9 @@ use crate::quorum::transaction_changes::TransactionChanges;
 use crate::remote::cache::RemoteCache;
 use crate::remote::changes::RemoteChanges;
 use crate::replicas::hosted::{HostedPartition, HostedReplica, HostedReplicas};
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::{Mail, Mailboxes};
+use crate::replicas::threads::LoopThreads;
+use crate::streams::follower_queue::BudgetsByFollower;
 use crate::streams::lost_leaders::LostLeaders;
 use crate::streams::receiver::{MessagesToFollower, follower_stream};
 use crate::totals::{TotalCounters, Totals};
@@ -68,6 +72,8 @@ pub use watched_logs::LogChanges;
 pub struct BrokerConfig {
     /// This node.
     pub node: NodeId,
+    /// The number of threads that own replicas (R24).
+    pub replica_loops: LoopCount,
     /// Timings of the replication protocol.
     pub timing: Timing,
     /// Timings of the registration and of the session with the controller.
@@ -109,7 +115,8 @@ struct BrokerInner {
     hosted: HostedReplicas,
     directory: Arc<DataDirectory>,
     lost_leaders: LostLeaders,
-    mailbox: Mailbox,
+    follower_budgets: BudgetsByFollower,
+    mailboxes: Mailboxes,
     quorum: QuorumHandle,
     clock: Clock,
     contact: ControllerContact,
@@ -147,7 +154,7 @@ struct BrokerInner {
     catching_up: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
     cancel: CancellationToken,
-    replica_loop: Mutex<Option<std::thread::JoinHandle<()>>>,
+    loop_threads: LoopThreads,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -288,16 +295,17 @@ impl Broker {
         self.inner.totals.get()
     }
 
-    /// How long the thread that owns the replicas has been working since it recovered the logs. All writes pass through
-    /// this thread, so the node cannot accept more of them once this grows by one second per second.
-    pub fn replica_loop_busy_time(&self) -> Duration {
-        self.inner.progress.replica_loop_busy_time()
+    /// How long each replica loop has been working since the logs were recovered. All writes to a partition pass through
+    /// one loop, which cannot accept more of them once this grows by one second per second.
+    pub fn replica_loop_busy_times(&self) -> impl Iterator<Item = Duration> {
+        let loops = self.inner.mailboxes.count().loops();
+        loops.map(|lanes| self.inner.progress.of_loop(lanes).busy_time())
     }
 
     /// The fill levels of this broker's queues and memory budgets.
     pub fn queues(&self) -> [Queue; 7] {
         let inner = &self.inner;
-        let (messages, messages_limit) = inner.mailbox.usage();
+        let (messages, messages_limit) = inner.mailboxes.usage();
         let [group_requests, commit_bytes] = inner.groups.queues();
         [
             group_requests,
@@ -326,24 +334,39 @@ impl Broker {
         ]
     }
 
-    /// The replica loop's runtime, on which the connections of followers should run (S25). `None` until the logs are
-    /// recovered. Also `None` if the loop has been stalled for a second or more, because a stalled runtime could not
-    /// even close those connections.
-    pub fn replica_loop_runtime(&self) -> Option<&Handle> {
-        self.inner.progress.running_replica_loop()
+    fn loop_of_stream(&self, lanes: Lanes) -> Result<Lanes, StreamRefusal> {
+        let count = self.inner.mailboxes.count();
+        count
+            .loop_of_stream(lanes)
+            .ok_or(StreamRefusal::TooFewStreams(count))
+    }
+
+    /// The runtime of the replica loop on which the connection of a follower's stream must run (S25).
+    ///
+    /// # Errors
+    /// [`StreamRefusal`]. A loop that has been stalled for a second or more does not count as running, because its
+    /// runtime could not even close the connection.
+    pub fn runtime_for_stream(&self, lanes: Lanes) -> Result<&Handle, StreamRefusal> {
+        let progress = self.inner.progress.of_loop(self.loop_of_stream(lanes)?);
+        progress.running_runtime().ok_or(StreamRefusal::NotRunning)
     }
 
     /// Serves a follower's stream: passes its messages to the replicas and returns the queue of their
     /// replies. The stream ends when either side drops its end.
+    ///
+    /// # Errors
+    /// [`StreamRefusal::TooFewStreams`].
     pub fn follower_stream(
         &self,
         from: NodeId,
+        lanes: Lanes,
         incoming: impl Stream<Item = ToLeader> + Send + 'static,
-    ) -> MessagesToFollower {
+    ) -> Result<MessagesToFollower, StreamRefusal> {
         let inner = &self.inner;
+        let mailbox = inner.mailboxes.of_loop(self.loop_of_stream(lanes)?).clone();
         let stream = StreamId(inner.next_stream.fetch_add(1, Ordering::Relaxed));
-        let mailbox = inner.mailbox.clone();
-        let (outgoing, replies) = follower_stream(stream, from, mailbox.clone());
+        let budgets = inner.follower_budgets.of(from);
+        let (outgoing, replies) = follower_stream(stream, from, lanes, budgets, mailbox.clone());
         mailbox.notify(Mail::FollowerStreamOpened { stream, outgoing });
 
         let cancel = inner.cancel.child_token();
@@ -364,6 +387,6 @@ impl Broker {
 
         // The task ends when `incoming` does, or when the broker stops.
         tokio::spawn(async move { cancel.run_until_cancelled(forward_messages).await });
-        replies
+        Ok(replies)
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_log::LogError;
+use quorate_types::LoopCount;
 
 /// Why a broker could not start.
 #[derive(Debug, thiserror::Error)]
@@ -45,4 +46,15 @@ pub enum NotReady {
     /// Some replicas have not been in sync since the node started (OPS-26).
     #[error("{0}")]
     CatchingUp(String),
+}
+
+/// Why a follower's stream is refused. The follower retries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum StreamRefusal {
+    /// The stream's replica loop does not run.
+    #[error("this node is recovering its logs or is blocked")]
+    NotRunning,
+    /// The stream's partitions belong to several loops, because the follower's image is out of date (R24).
+    #[error("this node has restarted with {0} replica loops, and needs as many streams")]
+    TooFewStreams(LoopCount),
 }

@@ -116,14 +116,14 @@ mod tests {
     use super::*;
     use crate::replicas::hosted::HostedReplicas;
     use crate::replicas::mailbox::mailbox;
-    use quorate_log::{DataDirectory, LogOptions, PartitionLog, RecoveryContext};
+    use quorate_log::{DataDirectory, Delays, LogOptions, PartitionLog, RecoveryContext};
     use quorate_record::{BatchBuilder, Compression};
     use quorate_types::{LeaderEpoch, NodeId, PartitionId, Timestamp, TopicId, TopicPartition};
 
     #[tokio::test(start_paused = true)]
     async fn damage_is_reported_once_until_the_replica_loop_has_handled_it() {
         let root = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+        let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
         let dir = directory.dir();
         let options = LogOptions::default();
         let cx = RecoveryContext::default();

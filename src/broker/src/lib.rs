@@ -2,9 +2,9 @@
 //! knows nothing about gRPC services or codecs. It defines traits for the streams to leaders and for the session with
 //! the controller, which higher layers implement.
 //!
-//! One operating system thread, the *replica loop*, owns every hosted replica and its log, so they need no locks.
-//! Requests, stream messages, metadata images and completed flushes reach it through one mailbox. Reads bypass the
-//! replica loop, and see everything below the published high watermark.
+//! Each hosted replica and its log belong to one operating system thread, a *replica loop*, so they need no locks. A node
+//! has up to eight loops (R24). Requests, stream messages, metadata images and completed flushes reach a loop through its
+//! mailbox. Reads bypass the loops, and see everything below the published high watermark.
 
 mod broker;
 mod calls;
@@ -29,7 +29,7 @@ pub use calls::{
     PartitionTransaction, ProduceCall, RemoteLogDescription, SizeLimit,
 };
 pub use disk::scrubber::ScrubConfig;
-pub use error::{BrokerError, NotReady};
+pub use error::{BrokerError, NotReady, StreamRefusal};
 pub use fetch::budget::FetchBudget;
 pub use groups::Groups;
 pub use groups::offset_commits::{CommitCall, RefusedOffsets};

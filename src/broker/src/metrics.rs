@@ -112,6 +112,11 @@ fn describe_transactions() {
 
 fn describe_disk_work() {
     describe_counter!(
+        "quorate_replication_read_bytes_total",
+        Unit::Bytes,
+        "Bytes that this node has read from log files for followers, because they were not in its cache"
+    );
+    describe_counter!(
         "quorate_scrubbed_bytes_total",
         Unit::Bytes,
         "Bytes of closed segments that were checked for damage"

@@ -1,7 +1,7 @@
 //! Detects stalls of the node, such as those caused by a hung disk or a bug. Other threads still respond to heartbeats and
 //! probes during a stall, and must not report the node as healthy.
 //!
-//! The replica loop runs regularly even when it is idle, and records the time of each *turn* (one iteration). The
+//! Each replica loop runs regularly even when it is idle, and records the time of each *turn* (one iteration). The
 //! metadata log reports how long its current write has taken, because the node cannot follow the cluster's decisions
 //! while that write is stuck. Slow flushes are not stalls: they get the replica removed from the ISR instead (R6).
 
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
+use quorate_types::{Lanes, LoopCount};
 use tokio::runtime::Handle;
 use tracing::{error, info};
 
@@ -24,15 +25,79 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub(crate) struct Progress {
     clock: Clock,
-    /// When the replica loop last made progress, in nanoseconds of `clock`.
-    replica_loop_nanos: Arc<AtomicU64>,
-    replica_loop_runtime: Arc<OnceLock<Handle>>,
-    /// See [`Self::set_disk_wait`]; `u64::MAX` if nothing waits.
-    disk_nanos: Arc<AtomicU64>,
+    /// By the index of their lanes.
+    loops: Arc<[Arc<LoopProgress>]>,
+    /// When the last disk job of any loop ended, in nanoseconds of `clock`.
+    disk_job_nanos: Arc<AtomicU64>,
     quorum: QuorumHandle,
     /// How long a metadata write may take before it counts as a stall, which allows for a slow disk.
     metadata_write_max: Duration,
     recovery: Arc<OpenedCount>,
+}
+
+/// The progress of one replica loop. It is written for every event, so it has cache lines of its own.
+#[repr(align(128))]
+pub(crate) struct LoopProgress {
+    clock: Clock,
+    /// When the loop last made progress, in nanoseconds of `clock`; `u64::MAX` before its first turn, and while it
+    /// is [suspended](Self::suspend).
+    progress_nanos: AtomicU64,
+    /// See [`Self::set_disk_wait`]; `u64::MAX` if nothing waits.
+    disk_wait_nanos: AtomicU64,
+    runtime: OnceLock<Handle>,
+}
+
+impl LoopProgress {
+    /// Records that the loop has finished a turn, or has made progress within a long turn.
+    pub(crate) fn record(&self) {
+        self.record_at(self.clock.now());
+    }
+
+    /// [`Self::record`] for a caller that has just read the clock.
+    pub(crate) fn record_at(&self, now: Duration) {
+        self.progress_nanos.store(nanos(now), Ordering::Relaxed);
+    }
+
+    /// Keeps the loop from counting as stalled until it records progress again. It waits for another loop, or has ended.
+    pub(crate) fn suspend(&self) {
+        self.progress_nanos.store(u64::MAX, Ordering::Relaxed);
+    }
+
+    /// Sets when the wait for the disk began: replicas have been syncing files on other threads since then, and none of
+    /// them has finished. `None` if no replica is doing that.
+    pub(crate) fn set_disk_wait(&self, since: Option<Duration>) {
+        let started = since.map_or(u64::MAX, nanos);
+        self.disk_wait_nanos.store(started, Ordering::Relaxed);
+    }
+
+    /// Stores the loop's runtime when the loop starts.
+    pub(crate) fn set_runtime(&self, runtime: Handle) {
+        self.runtime.get_or_init(|| runtime);
+    }
+
+    /// How long the loop's thread has been working instead of waiting for messages.
+    pub(crate) fn busy_time(&self) -> Duration {
+        self.runtime.get().map_or(Duration::ZERO, |runtime| {
+            runtime.metrics().worker_total_busy_duration(0)
+        })
+    }
+
+    /// The loop's runtime, unless the loop has not started yet or is stalled.
+    pub(crate) fn running_runtime(&self) -> Option<&Handle> {
+        let stall = self
+            .clock
+            .now()
+            .saturating_sub(load_time(&self.progress_nanos));
+        if stall < Duration::from_secs(1) {
+            self.runtime.get()
+        } else {
+            None
+        }
+    }
+}
+
+fn load_time(nanos: &AtomicU64) -> Duration {
+    Duration::from_nanos(nanos.load(Ordering::Relaxed))
 }
 
 fn nanos(time: Duration) -> u64 {
@@ -64,13 +129,26 @@ impl fmt::Display for Stall {
 }
 
 impl Progress {
-    /// The replica loop does not count as stalled before its first [`Self::record`], because log recovery can take long.
-    pub(crate) fn new(clock: Clock, quorum: QuorumHandle, metadata_write_max: Duration) -> Self {
+    /// A loop does not count as stalled before its first [`LoopProgress::record`], because log recovery can take long.
+    pub(crate) fn new(
+        clock: Clock,
+        loop_count: LoopCount,
+        quorum: QuorumHandle,
+        metadata_write_max: Duration,
+    ) -> Self {
+        let new_loop = |_| {
+            Arc::new(LoopProgress {
+                clock,
+                progress_nanos: AtomicU64::new(u64::MAX),
+                disk_wait_nanos: AtomicU64::new(u64::MAX),
+                runtime: OnceLock::new(),
+            })
+        };
+
         Self {
             clock,
-            replica_loop_nanos: Arc::new(AtomicU64::new(u64::MAX)),
-            replica_loop_runtime: Arc::default(),
-            disk_nanos: Arc::new(AtomicU64::new(u64::MAX)),
+            loops: loop_count.loops().map(new_loop).collect(),
+            disk_job_nanos: Arc::default(),
             quorum,
             metadata_write_max,
             recovery: Arc::default(),
@@ -101,55 +179,26 @@ impl Progress {
 
     /// Whether the node is still recovering its logs.
     pub(crate) fn is_recovering(&self) -> bool {
-        self.replica_loop_nanos.load(Ordering::Relaxed) == u64::MAX
+        let mut loops = self.loops.iter();
+        loops.any(|progress| progress.runtime.get().is_none())
     }
 
-    /// Records that the replica loop has finished a turn, or has made progress within a long turn.
-    pub(crate) fn record(&self) {
-        self.record_at(self.clock.now());
+    pub(crate) fn of_loop(&self, lanes: Lanes) -> &Arc<LoopProgress> {
+        &self.loops[lanes.index()]
     }
 
-    /// [`Self::record`] for a caller that has just read the clock.
-    pub(crate) fn record_at(&self, now: Duration) {
-        self.replica_loop_nanos.store(nanos(now), Ordering::Relaxed);
+    pub(crate) fn on_disk_job_done(&self) {
+        let now = nanos(self.clock.now());
+        self.disk_job_nanos.fetch_max(now, Ordering::Relaxed);
     }
 
-    /// Sets when the wait for the disk began: replicas have been syncing files on other threads since then, and none of
-    /// them has finished. `None` if no replica is doing that.
-    pub(crate) fn set_disk_wait(&self, since: Option<Duration>) {
-        let started = since.map_or(u64::MAX, nanos);
-        self.disk_nanos.store(started, Ordering::Relaxed);
+    /// The earliest of the times that the loops have recorded in a field.
+    fn earliest(&self, field: impl Fn(&LoopProgress) -> &AtomicU64) -> Duration {
+        let times = self.loops.iter().map(|progress| load_time(field(progress)));
+        times.min().unwrap_or(Duration::MAX)
     }
 
-    /// Stores the replica loop's runtime when the loop starts.
-    pub(crate) fn set_replica_loop_runtime(&self, runtime: Handle) {
-        self.replica_loop_runtime.get_or_init(|| runtime);
-    }
-
-    /// How long the replica loop's thread has been working instead of waiting for messages.
-    pub(crate) fn replica_loop_busy_time(&self) -> Duration {
-        let runtime = self.replica_loop_runtime.get();
-        runtime.map_or(Duration::ZERO, |runtime| {
-            runtime.metrics().worker_total_busy_duration(0)
-        })
-    }
-
-    /// The replica loop's runtime, unless the loop has not started yet or is stalled.
-    pub(crate) fn running_replica_loop(&self) -> Option<&Handle> {
-        let is_running = self.since(&self.replica_loop_nanos) < Duration::from_secs(1);
-        if is_running {
-            self.replica_loop_runtime.get()
-        } else {
-            None
-        }
-    }
-
-    fn since(&self, nanos: &AtomicU64) -> Duration {
-        let at = Duration::from_nanos(nanos.load(Ordering::Relaxed));
-        self.clock.now().saturating_sub(at)
-    }
-
-    /// The longest current stall. A few milliseconds are normal.
+    /// The longest current stall of any part. A few milliseconds are normal.
     pub(crate) fn stall(&self) -> Stall {
         let write_stall = self.quorum.write_stall();
         if write_stall > self.metadata_write_max {
@@ -159,10 +208,13 @@ impl Progress {
             };
         }
 
-        let replica_loop = self.since(&self.replica_loop_nanos);
-        let disk = self.since(&self.disk_nanos);
+        let now = self.clock.now();
+        let replica_loop = now.saturating_sub(self.earliest(|progress| &progress.progress_nanos));
+        // The jobs of one loop may be queued behind thousands of another's, so any finished job shows that the disk works.
+        let disk_wait_since = self.earliest(|progress| &progress.disk_wait_nanos);
+        let disk = now.saturating_sub(disk_wait_since.max(load_time(&self.disk_job_nanos)));
         let what = if replica_loop >= disk {
-            "the thread that owns this node's partitions has not responded"
+            "a thread that owns this node's partitions has not responded"
         } else {
             "the disk has not finished changing a log"
         };

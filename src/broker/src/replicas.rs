@@ -1,6 +1,7 @@
-//! The replica loop, which owns all hosted replicas, and the state that it shares with other threads.
+//! The replica loops, which own the hosted replicas, and the state that they share with other threads.
 
 pub(crate) mod hosted;
 pub(crate) mod mailbox;
 pub(crate) mod replica_loop;
 pub(crate) mod shell;
+pub(crate) mod threads;

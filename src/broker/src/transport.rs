@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use quorate_liveness::ClockReading;
 use quorate_log::Copied;
-use quorate_replication::{ToFollower, ToLeader};
+use quorate_replication::{LeaderLink, ToFollower, ToLeader};
 use quorate_types::{
     BrokerEpoch, ClusterTime, Endpoint, Incarnation, NodeId, Offset, RaftIndex, TopicPartition,
 };
@@ -34,12 +34,16 @@ pub struct LeaderStream {
 /// Opens replication streams to leaders.
 #[async_trait]
 pub trait ReplicationTransport: Send + Sync + 'static {
-    /// Opens a stream to `to`. Before this returns, both ends have checked each other's node id and
+    /// Opens a stream to a leader. Before this returns, both ends have checked each other's node id and
     /// incarnation. Must end within a bounded time. The caller's runtime drives the stream (S25).
     ///
     /// # Errors
-    /// [`TransportError`] if no node responds at `endpoint`, or if a different node does.
-    async fn open(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, TransportError>;
+    /// [`TransportError`] if no node responds at `endpoint`, if a different node does, or if it refuses the stream.
+    async fn open(
+        &self,
+        link: LeaderLink,
+        endpoint: &Endpoint,
+    ) -> Result<LeaderStream, TransportError>;
 
     /// Reads batches of a range from another replica for a repair ([`crate::Broker::copy_for_repair`]). Must end within a
     /// bounded time.

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_types::{
-    Compression, Durability, Endpoint, NodeId, TimestampType, parse_bytes, parse_duration,
+    Compression, Durability, Endpoint, LoopCount, NodeId, TimestampType, parse_bytes,
+    parse_duration,
 };
 
 use crate::kafka_listener::KafkaListener;
@@ -99,7 +100,7 @@ macro_rules! fields {
 }
 
 fields! { text;
-    text.parse().ok() => NodeId, PathBuf, String, bool, i32, i64, u32;
+    text.parse().ok() => NodeId, LoopCount, PathBuf, String, bool, i32, i64, u32;
     text.parse().ok().or_else(|| parse_bytes(text).ok()) => u64;
     parse_bytes(text).ok()?.try_into().ok() => usize;
     text.parse().ok().map(Duration::from_millis).or_else(|| parse_duration(text).ok()) => Duration;

@@ -113,7 +113,7 @@ impl SettingKind {
             Self::Path | Self::Text => Ok(value.to_owned()),
             Self::Levels => check_levels(value).map(|()| value.to_owned()),
             Self::Word(words) if words.contains(&value) => Ok(value.to_owned()),
-            Self::Word(words) => Err(format!("must be {}", words.join(" or ")).into()),
+            Self::Word(words) => Err(format!("must be {}", alternatives(words)).into()),
             Self::Duration(range) => {
                 let duration = parse_duration(value)?;
                 let number = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -181,9 +181,17 @@ impl fmt::Display for SettingKind {
             return f.write_str(&self.describe_range(range));
         }
         match self {
-            Self::Word(words) => f.write_str(&words.join(" or ")),
+            Self::Word(words) => f.write_str(&alternatives(words)),
             _ => Ok(()),
         }
+    }
+}
+
+/// Lists words as in `a, b or c`.
+fn alternatives(words: &[&str]) -> String {
+    match words {
+        [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+        _ => words.concat(),
     }
 }
 

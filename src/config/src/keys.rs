@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_types::{Endpoint, NodeId};
+use quorate_types::{Endpoint, LoopCount, NodeId};
 
 use crate::fields::{ConsoleMode, settings};
 use crate::kafka_listener::KafkaListener;
@@ -123,6 +123,9 @@ settings! {
     /// the limit, requests wait or are refused. Connections use additional memory; the node logs
     /// the overall limit at startup
     memory: u64 = key("memory", Kind::Bytes(64 * MIB..=256 * GIB), Some("1408MiB"));
+    /// Number of threads that append and replicate records, each for its share of the partitions.
+    /// Defaults to the largest allowed number that is at most a quarter of the cores, and at least 1
+    replica_loops: Option<LoopCount> = key("replica-loops", Kind::Word(&["1", "2", "4", "8"]), None);
     /// Maximum number of connections per protocol (gRPC and Kafka). At the limit, idle connections
     /// are closed first, then new ones are refused
     max_connections: usize = key("max-connections", Kind::Count(1..=1_000_000), Some("12000"));
@@ -202,6 +205,8 @@ settings! {
     group_max_members: Option<usize> = hidden("group-max-members", Kind::Count(1..=10_000), None);
     /// Delay each fsync of a log file by this many milliseconds to simulate a slower disk
     test_fsync_delay_ms: u64 = hidden("test-fsync-delay-ms", Kind::Count(0..=MINUTE), Some("0"));
+    /// Delay each append to a log file by this many microseconds to simulate a slower CPU
+    test_append_delay_us: u64 = hidden("test-append-delay-us", Kind::Count(0..=1_000_000), Some("0"));
     /// Claim support for one more feature level, which changes nothing, to test an upgrade
     test_next_level: bool = hidden("test-next-level", Kind::Word(&["true", "false"]), Some("false"));
     /// Control socket of the `quorate dev` process that runs this node; used by the console
@@ -231,8 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn the_help_shows_30_settings() {
-        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 30);
+    fn the_help_shows_31_settings() {
+        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 31);
     }
 
     #[test]
@@ -249,6 +254,10 @@ mod tests {
         assert_eq!(
             check("log-format", "xml").unwrap_err().to_string(),
             "must be text or json"
+        );
+        assert_eq!(
+            check("replica-loops", "3").unwrap_err().to_string(),
+            "must be 1, 2, 4 or 8"
         );
         for levels in ["debug", "warn,quorate_broker=debug,h2::proto=off"] {
             assert_eq!(check("log-level", levels).as_deref(), Ok(levels));

@@ -30,7 +30,7 @@ use crate::directory::replay::open_journal;
 use crate::directory::space::DiskSpace;
 use crate::directory::state::DirectoryState;
 use crate::error::{LogError, at};
-use crate::fs::os::{OsDir, SlowDir};
+use crate::fs::os::{Delays, OsDir, SlowDir};
 use crate::fs::replace_file;
 use crate::journal::dir::JournalDir;
 use crate::journal::key::JOURNAL_FILE;
@@ -58,13 +58,13 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens or creates the directory, locks it, replays its journal, and increments its start count. `sync_delay` slows
-    /// down every sync, for tests.
+    /// Opens or creates the directory, locks it, replays its journal, and increments its start count. `delays` slow
+    /// it down for tests.
     ///
     /// # Errors
     /// [`LogError::Directory`] if another process uses the directory, if it belongs to another
     /// node, or if it cannot be written.
-    pub fn open(root: &Path, node: NodeId, sync_delay: Duration) -> Result<Self, LogError> {
+    pub fn open(root: &Path, node: NodeId, delays: Delays) -> Result<Self, LogError> {
         let display_path = root.display().to_string();
         let directory_error = |reason: String| LogError::Directory {
             path: display_path.clone(),
@@ -77,7 +77,7 @@ impl DataDirectory {
 
         let files = OsDir::new(root);
         let space = Arc::clone(files.space());
-        let dir = SlowDir::new(files, sync_delay);
+        let dir = SlowDir::new(files, delays);
 
         let meta = match fs::read_to_string(root.join(META)) {
             Ok(text) => {

@@ -7,6 +7,8 @@ pub(crate) mod os;
 use std::io;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use crate::directory::space::DiskFull;
 use crate::error::{LogError, at};
 
@@ -129,6 +131,17 @@ pub trait DirFile: Send + Sync + 'static {
     /// # Errors
     /// An I/O error; some of the bytes may have been written.
     fn append(&self, parts: &[&[u8]]) -> io::Result<()>;
+
+    /// Like [`Self::append`], for parts that a journal can keep without copying them (J1).
+    ///
+    /// # Errors
+    /// An I/O error; some of the bytes may have been written.
+    fn append_shared(&self, parts: &[Bytes]) -> io::Result<()> {
+        match parts {
+            [part] => self.append(&[part]),
+            _ => self.append(&Vec::from_iter(parts.iter().map(|part| &part[..]))),
+        }
+    }
 
     /// Writes in place, in a file opened with [`OpenMode::Overwrite`].
     ///

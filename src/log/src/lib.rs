@@ -36,7 +36,7 @@ pub use directory::state::{DirectoryState, FoundPartition, topic_in_path};
 pub use directory::stopped::StoppedDirectory;
 pub use directory::{DataDirectory, Disk};
 pub use error::{LogError, ReadError, RepairError};
-pub use fs::os::{OsDir, OsFile, SlowDir, SlowFile};
+pub use fs::os::{Delays, OsDir, OsFile, SlowDir, SlowFile};
 pub use fs::{Dir, DirFile, Entry, OpenMode};
 pub use inspect::finding::{Finding, Findings, Severity};
 pub use inspect::offline::{Offline, OfflinePartition, OfflineTarget};

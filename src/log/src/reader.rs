@@ -98,6 +98,14 @@ impl<D: Dir> LogShared<D> {
         self.tail.lock().join_budget(budget);
     }
 
+    pub(crate) fn pin_tail(&self, from: Option<Offset>) {
+        self.tail.lock().pin_from(from);
+    }
+
+    pub(crate) fn clear_tail(&self) {
+        self.tail.lock().clear();
+    }
+
     pub(crate) fn set_start(&self, start: LogStart) {
         self.log_start.store(start.offset.get(), Ordering::Release);
         self.first_batch.store(start.batch.get(), Ordering::Release);

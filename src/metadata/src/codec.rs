@@ -10,7 +10,8 @@ mod stored_image;
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::stored_image::StoredImage;
@@ -18,7 +19,7 @@ use crate::command::{Envelope, Outcome};
 use crate::features::{UnknownLevel, check_level};
 use crate::image::MetadataImage;
 
-pub(crate) const VERSION: u8 = 11;
+pub(crate) const VERSION: u8 = 12;
 
 /// An error while decoding an envelope or an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,7 +58,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         Some((&VERSION, body)) => {
             serde_json::from_slice(body).map_err(|error| CodecError::Malformed(error.to_string()))
@@ -98,22 +99,29 @@ impl Outcome {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+/// The JSON that [`MetadataImage::encode`] writes.
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Snapshot {
+struct Snapshot<'a> {
     checksum: u64,
-    image: Box<serde_json::value::RawValue>,
+    #[serde(borrow)]
+    image: &'a RawValue,
 }
 
 impl MetadataImage {
     /// Encodes the whole image, with a checksum. Equal images encode to equal bytes.
     pub fn encode(&self) -> Vec<u8> {
-        let image = serde_json::value::to_raw_value(&self.to_stored())
+        // The result can have hundreds of megabytes, and a buffer that grows holds them twice for a moment. The accounts
+        // overestimate the largest parts, but capacity that is never written takes no memory.
+        let capacity = self.group_accounts.bytes.total() + self.topic_accounts.bytes.total();
+        let mut bytes = Vec::with_capacity(capacity as usize);
+        serde_json::to_writer(&mut bytes, &self.to_stored())
             .expect("metadata types have string keys only");
-        encode(&Snapshot {
-            checksum: xxh3_64(image.get().as_bytes()),
-            image,
-        })
+
+        let head = format!(r#"{{"checksum":{},"image":"#, xxh3_64(&bytes));
+        bytes.splice(..0, [&[VERSION], head.as_bytes()].concat());
+        bytes.push(b'}');
+        bytes
     }
 
     /// Decodes an image.
@@ -122,7 +130,7 @@ impl MetadataImage {
     /// [`ImageError`] if the bytes are damaged, or from a version or feature level that this binary
     /// does not support.
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
-        let snapshot: Snapshot = decode(bytes)?;
+        let snapshot: Snapshot<'_> = decode(bytes)?;
         if xxh3_64(snapshot.image.get().as_bytes()) != snapshot.checksum {
             return Err(ImageError::Checksum);
         }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use quorate_auth::{SecurityChange, Tenant};
 use quorate_types::{
     BootId, BrokerEpoch, ClusterId, DirectoryId, Endpoint, ErrorCode, Incarnation, LeaderEpoch,
-    NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId,
-    TopicName, TopicPartition,
+    LoopCount, NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, Term,
+    Timestamp, TopicId, TopicName, TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +112,9 @@ pub struct RegisterBroker {
     /// The number of logs in the directory's `logs/recovered/` (OPS-34).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub recovered_logs: u64,
+    /// The number of the process's replica loops (R24).
+    #[serde(default, skip_serializing_if = "LoopCount::is_one")]
+    pub replica_loops: LoopCount,
     /// The address for clients.
     pub client: Endpoint,
     /// The address for other nodes.
@@ -151,6 +154,7 @@ impl RegisterBroker {
             was_older_copy: false,
             damaged: Vec::new(),
             recovered_logs: 0,
+            replica_loops: LoopCount::ONE,
             client: address.clone(),
             internal: address,
             rack: None,

@@ -10,7 +10,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
@@ -28,8 +28,9 @@ use crate::connector::{
     STREAM_WINDOW,
 };
 
-/// Maps a request path to the runtime that should take over its connection, if any. A connection moves at most once.
-pub type RuntimeChoice = Arc<dyn Fn(&str) -> Option<Handle> + Send + Sync>;
+/// Maps the path and headers of a request to the runtime that should take over its connection, if any. A connection
+/// moves at most once.
+pub type RuntimeChoice = Arc<dyn Fn(&str, &HeaderMap) -> Option<Handle> + Send + Sync>;
 
 /// Spawns the calls of a connection on the runtime that currently owns the connection.
 #[derive(Clone)]
@@ -67,7 +68,7 @@ pub async fn serve_http2<S, B>(
             let choose_runtime = Arc::clone(&choose_runtime);
             let runtime_slot = Arc::clone(&new_runtime);
             let calls = service_fn(move |mut request: Request<Incoming>| {
-                if let Some(runtime) = choose_runtime(request.uri().path()) {
+                if let Some(runtime) = choose_runtime(request.uri().path(), request.headers()) {
                     runtime_slot.get_or_init(|| runtime);
                 }
                 request.extensions_mut().insert(peer.clone());
@@ -175,7 +176,7 @@ mod tests {
                 Ok(Response::new(Full::new(Bytes::from(name))))
             });
             let choice: RuntimeChoice =
-                Arc::new(move |path| (path == "/move").then(|| other.clone()));
+                Arc::new(move |path, _| (path == "/move").then(|| other.clone()));
             serve_http2(incoming, service, 9, choice, CancellationToken::new()).await;
         });
         let (release, blocked) = std::sync::mpsc::channel::<()>();

@@ -14,6 +14,7 @@ use quorate_quorum::{QuorumConfig, SnapshotPolicy};
 use quorate_replication::Timing;
 use quorate_rpc::{GrpcConfig, LogControl};
 use quorate_store::Store;
+use quorate_types::LoopCount;
 
 /// Returns the routes of the web console, or an empty router if the console is disabled.
 pub(crate) fn console(gateway: &Gateway, insight: Insight, settings: &NodeSettings) -> Router {
@@ -87,11 +88,20 @@ pub(crate) fn quorum_config(
     }
 }
 
+/// The setting `replica-loops`, or its default for the cores that this process may use.
+pub(crate) fn replica_loops(settings: &NodeSettings) -> LoopCount {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    settings
+        .replica_loops
+        .unwrap_or(LoopCount::for_cores(cores))
+}
+
 pub(crate) fn broker_config(settings: &NodeSettings, store: Option<Store>) -> BrokerConfig {
     let defaults = GroupTiming::default();
 
     BrokerConfig {
         node: settings.node_id,
+        replica_loops: replica_loops(settings),
         timing: Timing {
             replica_lag_time_max: settings.replica_lag_time_max,
             session_timeout: settings.broker_session_timeout,

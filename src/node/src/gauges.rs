@@ -84,7 +84,7 @@ impl Gauges {
         self.raft(&mut out, &image);
         self.conflicts(&mut out);
         self.bounded_queues(&mut out);
-        self.replica_loop(&mut out);
+        self.replica_loops(&mut out);
         self.disk(&mut out);
         topics::write(&mut out, &image, self.broker.topic_usage());
         remote_logs::write(&mut out, &image, &self.broker);
@@ -362,11 +362,13 @@ impl Gauges {
         }
     }
 
-    fn replica_loop(&self, out: &mut Exposition) {
+    fn replica_loops(&self, out: &mut Exposition) {
         let name = "quorate_replica_loop_busy_seconds_total";
-        let help = "Time that the thread which handles all writes and replication was busy";
+        let help = "Time that each thread which handles writes and replication was busy";
         out.header(name, "counter", help);
-        out.value(name, "", self.broker.replica_loop_busy_time().as_secs_f64());
+        for (index, busy_time) in self.broker.replica_loop_busy_times().enumerate() {
+            out.value(name, &format!("loop=\"{index}\""), busy_time.as_secs_f64());
+        }
     }
 
     fn bounded_queues(&self, out: &mut Exposition) {

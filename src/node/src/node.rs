@@ -15,7 +15,7 @@ use quorate_console::{Metrics, Readiness};
 use quorate_controller::{LivenessTiming, run_planner, run_store_duties, run_transaction_timeouts};
 use quorate_gateway::{Admission, Gateway, sweep_logins};
 use quorate_insight::Insight;
-use quorate_log::DataDirectory;
+use quorate_log::{DataDirectory, Delays};
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{Quorum, QuorumHandle};
 use quorate_rpc::{
@@ -25,14 +25,13 @@ use quorate_rpc::{
 };
 use quorate_store::Store;
 use quorate_types::{DirectoryId, NodeId};
-use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, error, info, info_span, warn};
 
 use crate::configs::{
-    broker_config, console, gateway_config, grpc_config, http_config, quorum_config,
+    broker_config, console, gateway_config, grpc_config, http_config, quorum_config, replica_loops,
 };
 use crate::error::NodeError;
 use crate::gauges::Gauges;
@@ -283,7 +282,8 @@ impl Node {
         let kafka = ServerTask::spawn(|cancel| server.serve(registration, cancel).map(Ok));
 
         let console = quorate_net::web_address(&settings.advertise, tls.has_certificate()) + "/";
-        info!(node = %settings.node_id, clients = %client_address, console, "node started");
+        let replica_loops = replica_loops(&settings).get();
+        info!(node = %settings.node_id, clients = %client_address, console, replica_loops, "node started");
 
         let mut node = Self {
             settings,
@@ -330,7 +330,7 @@ impl Node {
 
         if let Some(metrics) = &self.tools.metrics {
             spawn(info_span!("metrics"), metrics.clone().upkeep().boxed());
-            spawn(info_span!("metrics"), count_events(quorum.clone()).boxed());
+            count_events(quorum);
         }
         spawn(info_span!("history"), insight.record_history().boxed());
 
@@ -541,8 +541,11 @@ impl Node {
 async fn open_directory(settings: &NodeSettings) -> Result<DataDirectory, NodeError> {
     let root = settings.data_dir.clone();
     let node = settings.node_id;
-    let delay = Duration::from_millis(settings.test_fsync_delay_ms);
-    let task = tokio::task::spawn_blocking(move || DataDirectory::open(&root, node, delay));
+    let delays = Delays {
+        sync: Duration::from_millis(settings.test_fsync_delay_ms),
+        append: Duration::from_micros(settings.test_append_delay_us),
+    };
+    let task = tokio::task::spawn_blocking(move || DataDirectory::open(&root, node, delays));
     let directory = task.await.map_err(|error| NodeError::Died {
         part: "opening the data directory",
         reason: error.to_string(),
@@ -585,21 +588,14 @@ fn describe_metrics() {
     );
 }
 
-/// Counts the cluster's events by kind.
-async fn count_events(quorum: QuorumHandle) {
-    let mut events = quorum.subscribe_events();
-    loop {
-        match events.recv().await {
-            Ok(event) => {
-                let kind = event.kind.name();
-                counter!("quorate_cluster_events_total", "kind" => kind).increment(1);
-            }
-            Err(RecvError::Lagged(missed)) => {
-                counter!("quorate_cluster_events_total", "kind" => "missed").increment(missed);
-            }
-            Err(RecvError::Closed) => return,
+/// Counts the cluster's events by kind from now on. Those that the node has replayed from its log are old.
+fn count_events(quorum: &QuorumHandle) {
+    let replayed = quorum.image().applied().index;
+    quorum.listen_to_events(move |event| {
+        if event.index > replayed {
+            counter!("quorate_cluster_events_total", "kind" => event.kind.name()).increment(1);
         }
-    }
+    });
 }
 
 /// Waits until this node is active, and then warns if another node advertises the same client address.

@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_broker::Broker;
 use quorate_config::NodeSettings;
-use quorate_log::DataDirectory;
+use quorate_log::{DataDirectory, Delays};
 use quorate_metadata::EventKind;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
@@ -111,6 +111,8 @@ pub(crate) async fn start_some(
             snapshot_every_entries: 100,
             snapshot_keep_entries: 10,
             produce_bytes: ROOM,
+            // Nodes 1, 2 and 3 have 2, 4 and 1 loops.
+            replica_loops: (1_u8 << (id.get() % 3)).try_into().ok(),
             ..NodeSettings::new(
                 *id,
                 root.join(id.to_string()),
@@ -501,7 +503,7 @@ async fn errors_name_a_port_in_use_and_a_directory_of_another_node() {
     // The node opens its ports first, so a start that fails there has not touched the directory.
     assert!(!settings.data_dir.exists());
     drop(held);
-    DataDirectory::open(&settings.data_dir, settings.node_id, Duration::ZERO).unwrap();
+    DataDirectory::open(&settings.data_dir, settings.node_id, Delays::NONE).unwrap();
     let other = NodeSettings {
         node_id: NodeId::new(7),
         ..settings

@@ -296,6 +296,7 @@ fn start_nodes(
         binary: std::env::current_exe()?,
         nodes,
         directory: directory.to_owned(),
+        varies_replica_loops: false,
         // The usual limit on open files does not allow more connections, and the default disk reserve may exceed the
         // free space on a developer's disk.
         server_arguments: [

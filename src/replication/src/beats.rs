@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_log::Dir;
-use quorate_types::{NodeId, SubscriptionId, TopicPartition};
+use quorate_types::{SubscriptionId, TopicPartition};
 
-use crate::events::{Peer, SILENT_INTERVALS, StreamId};
+use crate::events::{LeaderLink, Peer, SILENT_INTERVALS, StreamId};
 use crate::messages::{Beat, BeatAnswer};
 use crate::replica::Replica;
 
@@ -28,7 +28,7 @@ pub(crate) fn mix(number: u64) -> u64 {
     hash ^ (hash >> 31)
 }
 
-/// The current subscriptions of this node's replicas with one peer.
+/// The current subscriptions of a loop's replicas on one stream.
 #[derive(Debug, Default)]
 struct PeerState {
     subscriptions: BTreeMap<TopicPartition, SubscriptionId>,
@@ -69,7 +69,7 @@ pub struct DueBeats {
     pub silent: Vec<TopicPartition>,
 }
 
-/// The beats of all streams of a node.
+/// The beats of all streams of a replica loop.
 #[derive(Debug)]
 pub struct Beats {
     interval: Duration,
@@ -79,7 +79,7 @@ pub struct Beats {
 }
 
 impl Beats {
-    /// Creates the state for a node that sends a beat on each stream once per `interval`.
+    /// Creates the state for a loop that sends a beat on each stream once per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -167,9 +167,9 @@ impl Beats {
     }
 
     /// Builds the reply to a leader's beat. Send it after all acks that are due.
-    pub fn on_beat(&mut self, leader: NodeId, beat: &Beat, now: Duration) -> BeatAnswer {
+    pub fn on_beat(&mut self, link: LeaderLink, beat: &Beat, now: Duration) -> BeatAnswer {
         let mut has_all = false;
-        if let Some(state) = self.peers.get_mut(&Peer::Leader(leader))
+        if let Some(state) = self.peers.get_mut(&Peer::Leader(link))
             && state.has_same_subscriptions(beat)
         {
             has_all = true;

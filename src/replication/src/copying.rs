@@ -4,11 +4,13 @@
 //! `move-bytes` per second. Kafka's replication throttles can slow it further, on both the follower and the leader
 //! (OPS-30).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_types::{Lanes, RaftIndex};
 
 use crate::messages::Batches;
 use crate::view::PartitionView;
@@ -91,7 +93,7 @@ impl CopyBudget {
     }
 }
 
-/// The counters that all replicas of a process share.
+/// The counters that all replicas of a process share, in all its replica loops.
 #[derive(Debug)]
 pub struct NodeCounters {
     /// The next ID for a subscription or a replica. No ID is used twice.
@@ -103,6 +105,8 @@ pub struct NodeCounters {
     /// The budget for this node's `leader.replication.throttled.rate`.
     leader_budget: Mutex<CopyBudget>,
     producer_writes: Mutex<ProducerWrites>,
+    /// The index that each replica loop has settled since the node's last report (TX-11).
+    pub(crate) settled_indexes: Mutex<BTreeMap<Lanes, RaftIndex>>,
 }
 
 impl NodeCounters {
@@ -114,6 +118,7 @@ impl NodeCounters {
             follower_budget: Mutex::default(),
             leader_budget: Mutex::default(),
             producer_writes: Mutex::default(),
+            settled_indexes: Mutex::default(),
         })
     }
 

@@ -16,8 +16,8 @@ use quorate_log::{
 use quorate_metadata::{Command, MetadataImage, Transactions};
 use quorate_record::Batch;
 use quorate_types::{
-    Acks, ByteSize, ClusterTime, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId,
-    Sequence, SubscriptionId, Timestamp, TransactionKey,
+    Acks, ByteSize, ClusterTime, ErrorCode, Lanes, LeaderEpoch, NodeId, Offset, ProducerEpoch,
+    ProducerId, Sequence, SubscriptionId, Timestamp, TransactionKey,
 };
 
 use crate::messages::{FollowerMessage, LeaderMessage};
@@ -27,16 +27,24 @@ use crate::view::PartitionView;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
+/// Names one of a node's streams to a leader (R24). A stream that replaces a broken one has the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaderLink {
+    pub leader: NodeId,
+    /// The lanes whose partitions use the stream.
+    pub lanes: Lanes,
+}
+
 /// The other end of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
     /// A follower, identified by its stream to this node.
     Follower(StreamId),
-    /// A leader, identified by its node.
-    Leader(NodeId),
+    /// A leader, identified by this node's stream to it.
+    Leader(LeaderLink),
 }
 
-/// Identifies a produce request. A process never reuses an ID.
+/// Identifies a produce request. A replica loop never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -73,6 +81,8 @@ pub struct Timing {
     /// The maximum time for which the checkpointed high watermark and recovery point may be out of date. A log that
     /// grows quickly is checkpointed sooner. Corresponds to Kafka's `replica.high.watermark.checkpoint.interval.ms`.
     pub checkpoint_interval: Duration,
+    /// How long a log keeps its newest batches in memory after its last append (S10).
+    pub tail_lifetime: Duration,
     /// `producer-id-expiration` (KIP-854): a replica forgets a producer that has appended nothing for this long. It may
     /// do so up to 1/24 of this time later (R11).
     pub producer_id_expiration: Duration,
@@ -98,6 +108,7 @@ impl Default for Timing {
             window_bytes: 4 << 20,
             push_bytes: 256 << 10,
             checkpoint_interval: Duration::from_secs(5),
+            tail_lifetime: Duration::from_secs(10),
             producer_id_expiration: Duration::from_secs(24 * 3_600),
         }
     }
@@ -322,10 +333,10 @@ pub enum Event {
         from: NodeId,
         message: LeaderMessage,
     },
-    /// The stream to a leader is open.
-    LeaderStreamOpened { leader: NodeId },
-    /// The stream to a leader has ended.
-    LeaderStreamClosed { leader: NodeId },
+    /// A stream to a leader is open.
+    LeaderStreamOpened { link: LeaderLink },
+    /// A stream to a leader has ended.
+    LeaderStreamClosed { link: LeaderLink },
     /// An [`Action::Flush`] has finished.
     Flushed(FlushDone),
     /// An [`Action::Read`] has finished.
@@ -375,7 +386,7 @@ pub enum Action<D: Dir> {
     /// Send a message to a leader. If there is no stream, drop the message, open a stream and
     /// report it with [`Event::LeaderStreamOpened`].
     ToLeader {
-        leader: NodeId,
+        link: LeaderLink,
         message: FollowerMessage,
     },
     /// Propose a command to the quorum and report its outcome with [`Event::ProposalEnded`].

@@ -20,7 +20,7 @@ use quorate_types::{
 use tracing::{debug, info, warn};
 
 use crate::copying::{CopyPace, CopyReport};
-use crate::events::{Action, Context, Peer, Timing};
+use crate::events::{Action, Context, LeaderLink, Peer, Timing};
 use crate::follower::checks::{
     has_uncompared_records, source_clean_end_to_record, starts_inside_batch,
 };
@@ -112,6 +112,14 @@ impl ReplicaFollower {
         }
     }
 
+    /// The stream that carries this follower's subscriptions.
+    pub(crate) fn link(&self) -> LeaderLink {
+        LeaderLink {
+            leader: self.leader,
+            lanes: self.view.stream_lanes,
+        }
+    }
+
     /// Requests the records from the log's end onward, under a new subscription ID.
     pub(crate) fn subscribe<D: Dir>(
         &mut self,
@@ -138,7 +146,7 @@ impl ReplicaFollower {
             full_disk: full_disk.map(|disk| disk.free),
         });
         out.push(Action::ToLeader {
-            leader: self.leader,
+            link: self.link(),
             message,
         });
     }
@@ -149,7 +157,7 @@ impl ReplicaFollower {
             Phase::Delayed(until) => until,
             Phase::Subscribing(_, at) => at + timing.retry_max,
             Phase::Following(_, heard_at) => {
-                let confirmed_at = cx.streams.confirmed_at(Peer::Leader(self.leader));
+                let confirmed_at = cx.streams.confirmed_at(Peer::Leader(self.link()));
                 heard_at.max(confirmed_at.unwrap_or_default()) + timing.session_timeout
             }
         }
@@ -183,7 +191,7 @@ impl ReplicaFollower {
         // While the heartbeats of the whole stream (beats) confirm the subscription, it cannot time out. The replica
         // gets a tick when they stop.
         let is_confirmed =
-            self.accepted().is_some() && cx.is_confirmed(Peer::Leader(self.leader), timing);
+            self.accepted().is_some() && cx.is_confirmed(Peer::Leader(self.link()), timing);
         let subscribe_at = (!is_confirmed).then(|| self.next_subscribe_at(cx, timing));
 
         let ack_at = if self.pace.is_holding() {
@@ -507,7 +515,7 @@ impl ReplicaFollower {
             at: cx.now,
         });
         out.push(Action::ToLeader {
-            leader: self.leader,
+            link: self.link(),
             message: FollowerMessage::Ack(ack),
         });
     }

@@ -27,24 +27,25 @@ mod streams;
 mod tests;
 pub(crate) mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{Dir, FlushDone};
 use quorate_metadata::MetadataImage;
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Lanes, NodeId, TopicPartition};
 
 use crate::beats::{Beats, DueBeats};
 use crate::copying::NodeCounters;
 use crate::events::{
-    Action, ConfirmedImage, Context, Event, Peer, ProduceError, Produced, RequestId, Timing,
+    Action, ConfirmedImage, Context, Event, LeaderLink, Peer, ProduceError, Produced, RequestId,
+    Timing,
 };
 use crate::host::deadlines::Deadlines;
 use crate::host::deferred_events::{DeferredEvents, StreamChange, brings_records, is_view};
 use crate::host::options::HostOptions;
 use crate::host::shell::{HostStreams, Input, Output, Shell};
-use crate::host::slot::{Absence, Slot};
+use crate::host::slot::{Absence, Slots};
 use crate::hosting::Hosting;
 use crate::messages::{BeatAnswer, ToFollower, ToLeader};
 use crate::replica::Replica;
@@ -60,13 +61,14 @@ enum Settle {
 /// The replicas of one replica loop. `P` is the shell's handle to the state that it publishes for each of them.
 pub struct ReplicaHost<D: Dir, P> {
     me: NodeId,
+    lanes: Lanes,
     timing: Timing,
     options: HostOptions,
     counters: Arc<NodeCounters>,
     hosting: Hosting,
     /// The result of [`Shell::confirmed_image`] at the last tick.
     confirmed_image: Option<(Arc<MetadataImage>, Duration)>,
-    slots: BTreeMap<TopicPartition, Slot<D, P>>,
+    slots: Slots<D, P>,
     /// Replicas that are lent to another thread, or whose logs another thread is opening or deleting.
     absent: BTreeMap<TopicPartition, Absence<P>>,
     deferred: DeferredEvents,
@@ -79,14 +81,14 @@ pub struct ReplicaHost<D: Dir, P> {
 
     beats: Beats,
     /// Responses to the leaders' beats. They are held back until the replicas have sent their pending acknowledgments.
-    beat_answers: Vec<(NodeId, BeatAnswer)>,
+    beat_answers: Vec<(LeaderLink, BeatAnswer)>,
 
-    /// Replicas that have handled events but have not settled yet.
-    unsettled: BTreeSet<TopicPartition>,
+    /// Replicas that have handled events but have not settled yet. An entry counts only while its slot says so too.
+    unsettled: VecDeque<TopicPartition>,
     /// The total size of the batches in those events.
     unsettled_bytes: usize,
-    /// Replicas that have handled events since their state was last published.
-    unpublished: BTreeSet<TopicPartition>,
+    /// Replicas that have handled events since their state was last published, with the same condition.
+    unpublished: Vec<TopicPartition>,
     /// Produce responses. They are sent after the state is published, so that acknowledged records are readable.
     responses: Vec<(RequestId, Result<Produced, ProduceError>)>,
     /// A buffer that is reused for the actions of each step.
@@ -100,7 +102,7 @@ pub struct ReplicaHost<D: Dir, P> {
     /// The directories of logs that recovery found damaged, kept until the registration has reported them.
     damaged_paths: Vec<String>,
 
-    /// The next report of the transactions whose markers this node has written and committed (TX-11). This is unrelated
+    /// The next report of the transactions whose markers this host has written and committed (TX-11). This is unrelated
     /// to the settling of replicas.
     settlement: Option<Settlement>,
     settlement_started_at: Duration,
@@ -111,9 +113,11 @@ pub struct ReplicaHost<D: Dir, P> {
 }
 
 impl<D: Dir, P> ReplicaHost<D, P> {
-    /// Creates a host without replicas. [`Self::add_recovered`] adds those that are on the disk.
+    /// Creates a host for the partitions in `lanes`. [`Self::add_recovered`] adds the replicas that are on the disk. All
+    /// hosts of a node must share `counters`.
     pub fn new(
         me: NodeId,
+        lanes: Lanes,
         timing: Timing,
         options: HostOptions,
         counters: Arc<NodeCounters>,
@@ -121,12 +125,13 @@ impl<D: Dir, P> ReplicaHost<D, P> {
     ) -> Self {
         Self {
             me,
+            lanes,
             timing,
             options,
             counters,
-            hosting: Hosting::new(me, options.open_retry),
+            hosting: Hosting::new(me, lanes, options.open_retry),
             confirmed_image: None,
-            slots: BTreeMap::new(),
+            slots: Slots::new(),
             absent: BTreeMap::new(),
             deferred: DeferredEvents::new(options.deferral),
             deadlines: Deadlines::default(),
@@ -135,9 +140,9 @@ impl<D: Dir, P> ReplicaHost<D, P> {
             resumed_at: None,
             beats: Beats::new(timing.heartbeat_interval),
             beat_answers: Vec::new(),
-            unsettled: BTreeSet::new(),
+            unsettled: VecDeque::new(),
             unsettled_bytes: 0,
-            unpublished: BTreeSet::new(),
+            unpublished: Vec::new(),
             responses: Vec::new(),
             actions: Vec::new(),
             disk_jobs: 0,
@@ -180,12 +185,12 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 from,
                 message,
             } => self.on_follower_message(shell, stream, from, message),
-            Input::LeaderStreamOpened(leader) => {
-                self.beats.on_opened(Peer::Leader(leader));
-                self.on_stream_change(shell, StreamChange::LeaderOpened(leader));
+            Input::LeaderStreamOpened(link) => {
+                self.beats.on_opened(Peer::Leader(link));
+                self.on_stream_change(shell, StreamChange::LeaderOpened(link));
             }
-            Input::LeaderStreamClosed(leader) => self.on_leader_stream_closed(shell, leader),
-            Input::FromLeader { from, message } => self.on_leader_message(shell, from, message),
+            Input::LeaderStreamClosed(link) => self.on_leader_stream_closed(shell, link),
+            Input::FromLeader { link, message } => self.on_leader_message(shell, link, message),
         }
     }
 
@@ -199,9 +204,9 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         self.pass_deferred_events(shell);
         self.settle(shell);
         shell.perform(Output::SubmitFlushes);
-        for (leader, answer) in self.beat_answers.drain(..) {
+        for (link, answer) in self.beat_answers.drain(..) {
             let image = self.hosting.image();
-            shell.perform(Output::ToLeader(leader, ToLeader::Beat(answer), image));
+            shell.perform(Output::ToLeader(link, ToLeader::Beat(answer), image));
         }
 
         // Check the deadlines in every turn, because a timer never fires while inputs keep arriving.
@@ -212,8 +217,8 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         }
 
         // The replicas reconnect after a backoff.
-        for leader in shell.take_broken_links() {
-            self.on_leader_stream_closed(shell, leader);
+        for link in shell.take_broken_links() {
+            self.on_leader_stream_closed(shell, link);
         }
         shell.perform(Output::SubmitFlushes);
         self.publish_and_respond(shell);
@@ -254,7 +259,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
 
     /// Passes an event to a replica and settles it immediately. Use this for infrequent events.
     fn step(&mut self, shell: &mut impl Shell<D, P>, partition: TopicPartition, event: Event) {
-        self.unsettled.remove(&partition);
         self.act(shell, partition, Some(event), Settle::Now);
     }
 
@@ -262,7 +266,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
     /// settles once per turn, or earlier if the pending batches are enough to fill a message to its followers.
     fn feed(&mut self, shell: &mut impl Shell<D, P>, partition: TopicPartition, event: Event) {
         self.act(shell, partition, Some(event), Settle::Later);
-        self.unsettled.insert(partition);
         if self.unsettled_bytes >= self.timing.push_bytes {
             self.settle(shell);
         }
@@ -271,8 +274,14 @@ impl<D: Dir, P> ReplicaHost<D, P> {
     /// Settles every replica that has handled events since it last settled.
     fn settle(&mut self, shell: &mut impl Shell<D, P>) {
         self.unsettled_bytes = 0;
-        while let Some(partition) = self.unsettled.pop_first() {
-            self.act(shell, partition, None, Settle::Now);
+        while let Some(partition) = self.unsettled.pop_front() {
+            if self
+                .slots
+                .get(&partition)
+                .is_some_and(|slot| slot.is_unsettled)
+            {
+                self.act(shell, partition, None, Settle::Now);
+            }
         }
     }
 
@@ -343,9 +352,15 @@ impl<D: Dir, P> ReplicaHost<D, P> {
 
         self.beats.update(&mut slot.replica);
         if let Some(at) = slot.replica.next_deadline() {
-            self.deadlines.schedule(partition, at);
+            self.deadlines.schedule(partition, &mut slot.deadline, at);
         }
-        self.unpublished.insert(partition);
+        let was_unsettled = std::mem::replace(&mut slot.is_unsettled, settle == Settle::Later);
+        if slot.is_unsettled && !was_unsettled {
+            self.unsettled.push_back(partition);
+        }
+        if !std::mem::replace(&mut slot.is_unpublished, true) {
+            self.unpublished.push(partition);
+        }
 
         let mut actions = std::mem::take(&mut self.actions);
         for action in actions.drain(..) {
@@ -364,9 +379,9 @@ impl<D: Dir, P> ReplicaHost<D, P> {
             Action::ToFollower { stream, message } => {
                 shell.perform(Output::ToFollower(stream, ToFollower::Replica(message)));
             }
-            Action::ToLeader { leader, message } => {
+            Action::ToLeader { link, message } => {
                 let message = ToLeader::Replica(message);
-                shell.perform(Output::ToLeader(leader, message, self.image()));
+                shell.perform(Output::ToLeader(link, message, self.image()));
             }
             Action::Propose { id, command } => {
                 shell.perform(Output::Propose(partition, id, command));
@@ -406,7 +421,11 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         self.confirmed_image = Some(shell.confirmed_image());
 
         let mut due_partitions = self.deadlines.take_due(now);
-        due_partitions.retain(|partition| self.slots.contains_key(partition));
+        for partition in &due_partitions {
+            if let Some(slot) = self.slots.get_mut(partition) {
+                slot.deadline = None;
+            }
+        }
 
         let DueBeats { beats, silent } = self.beats.due(now);
         due_partitions.extend(silent);
@@ -428,8 +447,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
 
     /// Makes the new state of the replicas visible to readers, and only then acknowledges records.
     fn publish_and_respond(&mut self, shell: &mut impl Shell<D, P>) {
-        for partition in std::mem::take(&mut self.unpublished) {
-            if let Some(slot) = self.slots.get(&partition) {
+        for partition in self.unpublished.drain(..) {
+            if let Some(slot) = self.slots.get_mut(&partition)
+                && std::mem::take(&mut slot.is_unpublished)
+            {
                 shell.perform(Output::Publish {
                     published: &slot.published,
                     view: slot.replica.read_view(),

@@ -1,4 +1,4 @@
-//! Decides which replicas a node hosts: which logs to open, create and delete for each metadata image, and when to
+//! Decides which replicas a replica loop hosts: which logs to open, create and delete for each metadata image, and when to
 //! report a log that cannot be opened.
 //!
 //! This module performs no I/O. [`ReplicaHost`](crate::ReplicaHost) carries out its decisions.
@@ -17,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Delta, MetadataImage, Registration, ReportLogEnd};
-use quorate_types::{BrokerEpoch, Bug, NodeId, ProducerId, TopicName, TopicPartition, is_injected};
+use quorate_types::{
+    BrokerEpoch, Bug, Lanes, NodeId, ProducerId, TopicName, TopicPartition, is_injected,
+};
 
 use crate::events::{ProposalId, ProposalResult};
 use crate::hosting::offline_replicas::OfflineReplicas;
@@ -56,9 +58,10 @@ enum LogPhase {
     Deleting,
 }
 
-/// Tracks which logs a node has, and is opening or deleting.
+/// Tracks which logs a replica loop has, and is opening or deleting. It ignores the partitions of other loops.
 pub struct Hosting {
     me: NodeId,
+    lanes: Lanes,
     my_epoch: Option<BrokerEpoch>,
     image: Arc<MetadataImage>,
     replicas: BTreeMap<TopicPartition, LogPhase>,
@@ -78,11 +81,12 @@ pub struct Hosting {
 }
 
 impl Hosting {
-    /// Creates the state of a node that hosts nothing yet. `retry` is the delay before it tries again to open a log,
+    /// Creates the state of a loop that hosts nothing yet. `retry` is the delay before it tries again to open a log,
     /// which doubles with each further failure.
-    pub fn new(me: NodeId, retry: Duration) -> Self {
+    pub fn new(me: NodeId, lanes: Lanes, retry: Duration) -> Self {
         Self {
             me,
+            lanes,
             my_epoch: None,
             image: Arc::new(MetadataImage::new()),
             replicas: BTreeMap::new(),
@@ -140,7 +144,8 @@ impl Hosting {
 
         // The image may already show the registration, so replicas may be able to take their roles now.
         let partitions = self.image.partitions().keys();
-        let assigned_ids = partitions.filter(|id| is_assigned(&self.image, id, self.me));
+        let assigned_ids = partitions
+            .filter(|id| self.lanes.contains(id) && is_assigned(&self.image, id, self.me));
         let ids: BTreeSet<_> = self.replicas.keys().chain(assigned_ids).copied().collect();
         self.update(&Vec::from_iter(ids), now, out);
         self.delete_strays(out);
@@ -176,6 +181,7 @@ impl Hosting {
             changed_ids.sort_unstable();
             changed_ids.dedup();
         }
+        changed_ids.retain(|id| self.lanes.contains(id));
         self.update(&changed_ids, now, out);
         self.delete_strays(out);
 

@@ -37,9 +37,9 @@ mod view;
 pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
-    Action, Clocks, ConfirmedImage, Context, Event, FirstSequence, NoStreams, Peer, Produce,
-    ProduceError, Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit, ReadTicket,
-    RequestId, SizeLimit, Status, StreamId, Streams, Timing,
+    Action, Clocks, ConfirmedImage, Context, Event, FirstSequence, LeaderLink, NoStreams, Peer,
+    Produce, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit,
+    ReadTicket, RequestId, SizeLimit, Status, StreamId, Streams, Timing,
 };
 pub use host::ReplicaHost;
 pub use host::disk_jobs::{DiskJob, DiskJobDone};

@@ -13,6 +13,7 @@ mod messages;
 mod repair;
 mod reports;
 mod role;
+mod tail_cache;
 #[cfg(test)]
 mod tests;
 
@@ -29,12 +30,13 @@ use tracing::debug;
 use crate::cleanup::compaction::CompactionCheck;
 use crate::cleanup::retention::RetentionCheck;
 use crate::copying::NodeCounters;
-use crate::events::{Action, Context, Event, ProposalId, Status, StreamId, Timing};
+use crate::events::{Action, Context, Event, LeaderLink, ProposalId, Status, StreamId, Timing};
 use crate::follower::ReplicaFollower;
 use crate::leader::ReplicaLeader;
 use crate::messages::Subscribe;
 use crate::repair::{IntactSegment, PendingRepair};
 use crate::replica::disk_backoff::DiskBackoff;
+use crate::replica::tail_cache::TailUse;
 use crate::view::PartitionView;
 
 pub(crate) enum Role {
@@ -101,6 +103,7 @@ pub struct Replica<D: Dir> {
     pub(crate) next_deadline: Option<Duration>,
     /// When the last [`Event::Tick`] arrived.
     pub(crate) ticked_at: Duration,
+    pub(crate) tail: TailUse,
     pub(crate) retention: RetentionCheck,
     pub(crate) compaction: CompactionCheck,
     pub(crate) repair: Option<PendingRepair>,
@@ -148,6 +151,7 @@ impl<D: Dir> Replica<D> {
             parked: BTreeMap::new(),
             next_deadline: None,
             ticked_at: Duration::ZERO,
+            tail: TailUse::default(),
             retention: RetentionCheck::default(),
             compaction: CompactionCheck::default(),
             repair: None,
@@ -177,10 +181,10 @@ impl<D: Dir> Replica<D> {
         self.log
     }
 
-    /// The leader that this replica follows.
-    pub fn leader(&self) -> Option<NodeId> {
+    /// The stream to the leader, if this replica follows one.
+    pub(crate) fn leader_link(&self) -> Option<LeaderLink> {
         match &self.role {
-            Role::Follower(follower) => Some(follower.leader),
+            Role::Follower(follower) => Some(follower.link()),
             _ => None,
         }
     }
@@ -238,14 +242,14 @@ impl<D: Dir> Replica<D> {
             // The next call to `settle` pushes more records.
             Event::StreamWritable { .. } => {}
             Event::FromLeader { from, message } => self.on_leader_message(cx, from, message, out),
-            Event::LeaderStreamOpened { leader } => {
-                if let Some(follower) = self.follower_of(leader) {
+            Event::LeaderStreamOpened { link } => {
+                if let Some(follower) = self.follower_on(link) {
                     follower.on_stream_opened(cx.now);
                 }
             }
-            Event::LeaderStreamClosed { leader } => {
+            Event::LeaderStreamClosed { link } => {
                 let timing = self.timing;
-                if let Some(follower) = self.follower_of(leader) {
+                if let Some(follower) = self.follower_on(link) {
                     follower.on_stream_closed(&timing, cx.now);
                 }
             }
@@ -275,9 +279,9 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    fn follower_of(&mut self, leader: NodeId) -> Option<&mut ReplicaFollower> {
+    fn follower_on(&mut self, link: LeaderLink) -> Option<&mut ReplicaFollower> {
         match &mut self.role {
-            Role::Follower(follower) if follower.leader == leader => Some(follower),
+            Role::Follower(follower) if follower.link() == link => Some(follower),
             _ => None,
         }
     }
@@ -385,6 +389,12 @@ impl<D: Dir> Replica<D> {
         self.report_log_if_awaited(cx.now);
         self.send_quorum_report(cx.now, out);
         self.start_flush(cx.now, out);
+
+        let can_commit =
+            matches!(&self.role, Role::Leader(leader) if leader.check_min_isr().is_ok());
+        let lifetime = self.timing.tail_lifetime;
+        self.tail
+            .settle(&mut self.log, can_commit, lifetime, cx.now);
 
         if !self.log.producers().is_empty() {
             self.producer_round_since.get_or_insert(cx.now);

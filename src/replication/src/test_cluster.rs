@@ -18,16 +18,16 @@ use quorate_metadata::{
 };
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
 use quorate_types::{
-    Acks, BrokerEpoch, ClusterTime, DirectoryId, Endpoint, Incarnation, LeaderEpoch, NodeId,
+    Acks, BrokerEpoch, ClusterTime, DirectoryId, Endpoint, Incarnation, Lanes, LeaderEpoch, NodeId,
     Offset, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence, Term, Timestamp, TopicId,
     TopicName, TopicPartition,
 };
 use tempfile::TempDir;
 
 use crate::{
-    Action, ConfirmedImage, Context, Event, FirstSequence, FollowerMessage, NodeCounters,
-    PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult, ReadHistory, ReadKind,
-    Replica, RequestId, StreamId, Streams, Timing,
+    Action, ConfirmedImage, Context, Event, FirstSequence, FollowerMessage, LeaderLink,
+    NodeCounters, PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult,
+    ReadHistory, ReadKind, Replica, RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -296,8 +296,12 @@ impl Cluster {
             let stream = stream(node(id), other);
             self.events
                 .push_back((other, Event::FollowerStreamClosed { stream }));
+            let link = LeaderLink {
+                leader: node(id),
+                lanes: Lanes::ALL,
+            };
             self.events
-                .push_back((other, Event::LeaderStreamClosed { leader: node(id) }));
+                .push_back((other, Event::LeaderStreamClosed { link }));
         }
     }
 
@@ -424,8 +428,9 @@ impl Cluster {
                     self.events
                         .push_back((to, Event::FromLeader { from: id, message }));
                 }
-                Action::ToLeader { leader, .. } if self.is_apart(id, leader) => {}
-                Action::ToLeader { leader, message } => {
+                Action::ToLeader { link, .. } if self.is_apart(id, link.leader) => {}
+                Action::ToLeader { link, message } => {
+                    let leader = link.leader;
                     let is_ack = matches!(message, FollowerMessage::Ack(_));
                     let stream = stream(id, leader);
                     let event = Event::FromFollower {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use quorate_config::{Throttle, TopicSettings};
 use quorate_metadata::{BrokerState, DiskState, MetadataImage, Registration, RemoteLog};
-use quorate_types::{BrokerEpoch, Bug, NodeId, Offset, RaftIndex, TopicPartition, is_injected};
+use quorate_types::{
+    BrokerEpoch, Bug, Lanes, NodeId, Offset, RaftIndex, TopicPartition, is_injected,
+};
 
 /// A partition's registration, with its topic's settings and the states of its replicas' brokers.
 #[derive(Debug, Clone, PartialEq)]
@@ -36,6 +38,9 @@ pub struct PartitionView {
     /// Whether a replica's broker is in a rack that this broker is not in. Only then can a consumer read from one of
     /// this broker's followers (OPS-44).
     pub spans_racks: bool,
+    /// The lanes of the stream on which this broker follows the leader (R24). They stay the same during a leader epoch,
+    /// because a broker loses its roles when it registers with another number of loops.
+    pub stream_lanes: Lanes,
 }
 
 /// Kafka's replication throttles that apply to the move of a partition (OPS-30). Each rate is in bytes per second, and
@@ -85,6 +90,10 @@ impl PartitionView {
             _ => MoveThrottles::default(),
         };
 
+        let leader_broker = registration.leader.and_then(|leader| image.broker(leader));
+        let ends = my_broker.into_iter().chain(leader_broker);
+        let streams = ends.map(|broker| broker.replica_loops).max();
+
         Some(Self {
             applied: image.applied().index,
             registration,
@@ -98,6 +107,7 @@ impl PartitionView {
             throttles,
             has_disk_space: my_broker.is_some_and(|broker| broker.disk == DiskState::HasSpace),
             spans_racks,
+            stream_lanes: streams.unwrap_or_default().loop_of(id),
         })
     }
 

@@ -18,10 +18,10 @@ use axum::response::Response;
 use axum::routing::post;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt};
-use http::HeaderValue;
 use http::header::{CONTENT_TYPE, TE};
+use http::{HeaderMap, HeaderValue};
 use quorate_broker::{
-    Broker, LeaderStream, MessagesToFollower, ReplicationTransport, TransportError,
+    Broker, LeaderStream, MessagesToFollower, ReplicationTransport, StreamRefusal, TransportError,
 };
 use quorate_log::Copied;
 use quorate_macros::boxed_methods;
@@ -29,8 +29,8 @@ use quorate_net::{Connector, MESSAGE_BYTES, RuntimeChoice};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::replication_client::ReplicationClient;
 use quorate_quorum::QuorumHandle;
-use quorate_replication::{LeaderMessage, ToFollower};
-use quorate_types::{ClusterId, Endpoint, Incarnation, NodeId, Offset, TopicPartition};
+use quorate_replication::{LeaderLink, LeaderMessage, ToFollower};
+use quorate_types::{ClusterId, Endpoint, Incarnation, Lanes, NodeId, Offset, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -47,13 +47,16 @@ use self::messages::{
 
 const STREAM_PATH: &str = "/quorate.internal.v1.Replication/Stream";
 const COPY_PATH: &str = "/quorate.internal.v1.Replication/Copy";
+/// The request header that names the [`Lanes`] of a stream. They cannot be part of the greeting, because the connection
+/// moves to their replica loop before the body is read.
+const LANES_HEADER: &str = "quorate-lanes";
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// The timeout for the other end's greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for reading a range of a log from another replica during a repair.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of messages queued at a follower's node. When a stream opens, all of its partitions send a message at
-/// once, so this also limits how many partitions a node can follow from one other node.
+/// once, so this also limits how many partitions one stream can carry.
 const FOLLOWER_QUEUE: usize = 1 << 17;
 /// Maximum number of small messages that are combined into one message of the stream. Each takes at most 100 bytes.
 const MAX_COMBINED_MESSAGES: usize = 1_024;
@@ -128,6 +131,10 @@ fn check_greeting(
     }
 }
 
+fn requested_lanes(headers: &HeaderMap) -> Option<Lanes> {
+    headers.get(LANES_HEADER)?.to_str().ok()?.parse().ok()
+}
+
 /// Serves `quorate.internal.v1.Replication`.
 #[derive(Clone)]
 pub struct ReplicationService {
@@ -142,20 +149,27 @@ impl ReplicationService {
         Self { me, broker, quorum }
     }
 
-    /// Returns the rule that moves the connection of a replication stream to the runtime of the replica loop (S25).
+    /// Returns the rule that moves the connection of a replication stream to the runtime of its replica loop (S25).
     pub fn runtime_choice(&self) -> RuntimeChoice {
         let broker = self.broker.clone();
-        Arc::new(move |path| {
-            (path == STREAM_PATH)
-                .then(|| broker.replica_loop_runtime().cloned())
-                .flatten()
+        Arc::new(move |path, headers| {
+            if path != STREAM_PATH {
+                return None;
+            }
+            broker
+                .runtime_for_stream(requested_lanes(headers)?)
+                .ok()
+                .cloned()
         })
     }
 
     /// The routes of the service's methods.
     pub fn router(self) -> Router {
-        let stream = async |State(service): State<Self>, body| {
-            service.stream(body).await.unwrap_or_else(Status::into_http)
+        let stream = async |State(service): State<Self>, headers: HeaderMap, body| {
+            service
+                .stream(&headers, body)
+                .await
+                .unwrap_or_else(Status::into_http)
         };
         let copy = async |State(service): State<Self>, body| {
             service.copy(body).await.unwrap_or_else(Status::into_http)
@@ -177,13 +191,16 @@ impl ReplicationService {
         Ok(response(stream::iter([copied_to_proto(copied)])))
     }
 
-    async fn stream(&self, body: Body) -> Result<Response, Status> {
-        // The stream must run on the replica loop's runtime, to which `runtime_choice` moves its connection.
-        let replica_loop_runtime = self.broker.replica_loop_runtime().map(Handle::id);
-        if replica_loop_runtime != Some(Handle::current().id()) {
-            return Err(Status::unavailable(
-                "this node is recovering its logs or is blocked",
-            ));
+    async fn stream(&self, headers: &HeaderMap, body: Body) -> Result<Response, Status> {
+        let lanes = requested_lanes(headers).ok_or_else(|| {
+            Status::invalid_argument(format!("a stream needs a valid {LANES_HEADER} header"))
+        })?;
+
+        // The stream must run on its replica loop's runtime, to which `runtime_choice` moves its connection.
+        let refusal = |error: StreamRefusal| Status::unavailable(error.to_string());
+        let runtime = self.broker.runtime_for_stream(lanes).map_err(refusal)?;
+        if runtime.id() != Handle::current().id() {
+            return Err(refusal(StreamRefusal::NotRunning));
         }
 
         let mut reader = MessageReader::new(body);
@@ -197,7 +214,10 @@ impl ReplicationService {
 
         let incoming = incoming_messages(reader, from, split_follower_message, follower_from_proto);
         let outgoing = LeaderMessages {
-            queue: self.broker.follower_stream(from, incoming),
+            queue: self
+                .broker
+                .follower_stream(from, lanes, incoming)
+                .map_err(refusal)?,
             max_combined: max_combined(&greeting),
             next: None,
         };
@@ -310,7 +330,8 @@ impl ReplicationLink {
     }
 
     /// Opens a dedicated connection for this stream, which is driven by the caller's runtime.
-    async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, Status> {
+    async fn connect(&self, link: LeaderLink, endpoint: &Endpoint) -> Result<LeaderStream, Status> {
+        let to = link.leader;
         let channel = self.connector.connect(endpoint, Some(to)).await;
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
 
@@ -335,6 +356,7 @@ impl ReplicationLink {
         let request = http::Request::post(STREAM_PATH)
             .header(CONTENT_TYPE, GRPC)
             .header(TE, "trailers")
+            .header(LANES_HEADER, link.lanes.to_string())
             .body(tonic::body::Body::new(body))
             .map_err(|error| Status::internal(error.to_string()))?;
 
@@ -381,9 +403,14 @@ impl ReplicationTransport for ReplicationLink {
         }
     }
 
-    async fn open(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, TransportError> {
+    async fn open(
+        &self,
+        link: LeaderLink,
+        endpoint: &Endpoint,
+    ) -> Result<LeaderStream, TransportError> {
+        let to = link.leader;
         let transport_error = |reason: String| TransportError { to, reason };
-        match timeout(GREETING_TIMEOUT, self.connect(to, endpoint)).await {
+        match timeout(GREETING_TIMEOUT, self.connect(link, endpoint)).await {
             Ok(result) => result.map_err(|status| transport_error(status.message().to_owned())),
             Err(_) => Err(transport_error("no response in time".to_owned())),
         }

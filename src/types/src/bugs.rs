@@ -393,6 +393,10 @@ pub enum Bug {
     ExtendTickDelay,
     /// A lookup by time detects only the truncations that begin after it (violates R10).
     LookupDuringTruncation,
+    /// A node reports transactions as settled as soon as one of its replica loops has settled them (violates TX-11).
+    SettleByHighestLoop,
+    /// The close of one stream ends the subscriptions on all streams to its leader (violates R24).
+    CloseAllStreams,
 }
 
 #[cfg(all(test, debug_assertions))]

@@ -13,6 +13,7 @@ mod error_code;
 mod groups;
 mod ids;
 mod invalid_value;
+mod lanes;
 mod modes;
 mod names;
 mod numbers;
@@ -31,6 +32,7 @@ pub use error_code::ErrorCode;
 pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
 pub use invalid_value::InvalidValue;
+pub use lanes::{Lanes, LoopCount};
 pub use modes::{Acks, Durability, TimestampType};
 pub use names::{InvalidTopicName, TopicName};
 pub use numbers::{

@@ -1,13 +1,17 @@
 //! Checks that deferring the events of idle replicas does them no harm (R23): they get their ticks, and their followers
 //! stay in sync.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_replication::Replica;
+use quorate_metadata::MetadataImage;
+use quorate_replication::{LeaderLink, Replica};
 use quorate_types::{NodeId, TopicPartition};
+use rand::seq::IndexedRandom;
 
 use crate::environment::clock::ms;
 use crate::environment::disk::NodeDisk;
+use crate::events::LoopId;
 use crate::plan::{MAX_TURN_TIME, PermanentFault};
 use crate::trace::note;
 use crate::world::World;
@@ -30,13 +34,14 @@ impl World {
     }
 
     /// Checks at the end of a turn that no replica has waited too long for its tick.
-    pub(crate) fn check_ticks(&mut self, node: NodeId) {
+    pub(crate) fn check_ticks(&mut self, loop_id: LoopId) {
+        let LoopId { node, lanes } = loop_id;
         let now = self.clock_of(node);
         let options = self.plan.host;
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        let replica_loop = &mut process.replica_loop;
+        let replica_loop = &mut process.replica_loops[lanes.index()];
         let last_turn_end = std::mem::replace(&mut replica_loop.last_turn_end, now);
         if now > last_turn_end + options.max_tick + MAX_TURN_TIME * 2 {
             replica_loop.running_since = now;
@@ -44,10 +49,11 @@ impl World {
 
         // Each turn that gives ticks may follow one delay for a closed stream and one for new views.
         let deferral = options.deferral;
-        let turns = process.replicas.len().div_ceil(deferral.ticks_per_turn) as u32;
+        let mut replicas = process.replicas.iter().filter(|(id, _)| lanes.contains(id));
+        let turns = replicas.clone().count().div_ceil(deferral.ticks_per_turn) as u32;
         let limit = options.max_tick + (deferral.max_delay + MAX_TURN_TIME) * 2 * turns;
         let running_since = replica_loop.running_since;
-        let overdue = process.replicas.iter().find_map(|(id, replica)| {
+        let overdue = replicas.find_map(|(id, replica)| {
             let wait = now.saturating_sub(replica.tick_due_at?.max(running_since));
             (wait > limit).then_some((*id, wait))
         });
@@ -61,6 +67,7 @@ impl World {
 
     /// In a healthy cluster without producers, all streams break once. Only beats have shown for a while that the
     /// followers are caught up, and none may leave the ISR before `replica-lag-time-max` has passed since the last one (R5).
+    /// Before that, a single stream breaks, which must end no subscription on any other stream (R24).
     pub(crate) fn check_idle_reconnects(&mut self) {
         if !self.plan.has_idle_partitions || self.plan.permanent_fault != PermanentFault::None {
             return;
@@ -71,6 +78,8 @@ impl World {
         let timing = self.plan.timing;
         let calm_image = Arc::clone(self.quorum.latest());
         let process_ids = self.process_ids();
+        self.run_until(self.now + timing.replica_lag_time_max);
+        let disturbed_link = self.break_one_stream(&calm_image);
         self.run_until(self.now + timing.replica_lag_time_max);
 
         note!(self, None, "all streams break");
@@ -87,6 +96,13 @@ impl World {
             return;
         }
 
+        if let Some((follower, LeaderLink { leader, lanes })) = disturbed_link {
+            let why = format!(
+                "R24 streams fail independently: node {follower} has subscribed again at node {leader}, lanes {lanes}"
+            );
+            self.report_violation(None, why);
+        }
+
         let mut changes = self.quorum.images[first_image..].windows(2);
         let removal = changes.find_map(|images| {
             images[0].partitions().iter().find_map(|(id, old)| {
@@ -100,5 +116,27 @@ impl World {
                 format!("R23 idle followers stay in sync: a reconnect has removed node {node}");
             self.report_violation(Some(id), why);
         }
+    }
+
+    /// Breaks a stream. Returns another stream on which a follower subscribes afterward although no metadata has changed.
+    fn break_one_stream(&mut self, calm_image: &MetadataImage) -> Option<(NodeId, LeaderLink)> {
+        let streams = self.streams_where(|state| state.follower_has_it);
+        let stream = *streams.choose(&mut self.rng)?;
+        let state = &self.streams.open[&stream];
+        let broken_link = (state.follower, state.link());
+
+        self.streams.subscribed_links = Some(BTreeSet::new());
+        self.break_stream(stream);
+        self.run_until(self.now + self.plan.timing.heartbeat_interval);
+        let links = self.streams.subscribed_links.take()?;
+
+        // Followers also subscribe when they learn of a new leader, which may have been elected just before the break.
+        if !calm_image
+            .partitions()
+            .ptr_eq(self.quorum.latest().partitions())
+        {
+            return None;
+        }
+        links.into_iter().find(|link| *link != broken_link)
     }
 }

@@ -6,15 +6,14 @@ use std::time::Duration;
 use quorate_log::{
     Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairError, RepairTicket,
 };
-use quorate_replication::{DiskJob, DiskJobDone, Event, Input, Shell};
+use quorate_replication::{DiskJob, DiskJobDone, Event, Input};
 use quorate_types::{NodeId, Offset, TopicPartition};
 use rand::Rng;
 
 use crate::cluster::loop_state::DiskJobState;
-use crate::cluster::shell::SimShell;
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::Traffic;
-use crate::events::LoopEvent;
+use crate::events::{LoopEvent, LoopId};
 use crate::trace::note;
 use crate::world::World;
 
@@ -39,7 +38,8 @@ impl World {
         self.node(node).stalled_until.saturating_sub(self.now)
     }
 
-    pub(super) fn start_disk_job(&mut self, node: NodeId, job: DiskJob<NodeDisk>) {
+    pub(super) fn start_disk_job(&mut self, loop_id: LoopId, job: DiskJob<NodeDisk>) {
+        let node = loop_id.node;
         let mut wait = self.draw_delay();
         if let DiskJob::Step(id, _) = &job {
             wait += self.remaining_stall(node);
@@ -48,47 +48,48 @@ impl World {
             }
         }
 
-        let Some(replica_loop) = self.replica_loop(node) else {
+        let Some(replica_loop) = self.replica_loop(loop_id) else {
             return;
         };
-        replica_loop.last_number += 1;
-        let number = replica_loop.last_number;
+        replica_loop.last_disk_job += 1;
+        let number = replica_loop.last_disk_job;
         let job = DiskJobState::Waiting(job);
         replica_loop.disk_jobs.insert(number, job);
-        self.schedule_for_loop(node, wait, LoopEvent::RunDiskJob(number));
+        self.schedule_for_loop(loop_id, wait, LoopEvent::RunDiskJob(number));
     }
 
     /// Runs a job. Readers see its changes to the logs before the host receives its result.
-    pub(super) fn run_disk_job(&mut self, node: NodeId, number: u64) {
-        let Some(done) = self.finish_disk_job(node, number) else {
+    pub(super) fn run_disk_job(&mut self, loop_id: LoopId, number: u64) {
+        let Some(done) = self.finish_disk_job(loop_id, number) else {
             return;
         };
-        if let Some(replica_loop) = self.replica_loop(node) {
+        if let Some(replica_loop) = self.replica_loop(loop_id) {
             let job = DiskJobState::Done(done);
             replica_loop.disk_jobs.insert(number, job);
         }
 
         let wait = self.draw_delay();
-        self.schedule_for_loop(node, wait, LoopEvent::ReportDiskJob(number));
+        self.schedule_for_loop(loop_id, wait, LoopEvent::ReportDiskJob(number));
     }
 
-    pub(super) fn report_disk_job(&mut self, node: NodeId, number: u64) {
-        if let Some(done) = self.finish_disk_job(node, number) {
-            self.deliver(node, Input::DiskJobDone(done));
+    pub(super) fn report_disk_job(&mut self, loop_id: LoopId, number: u64) {
+        if let Some(done) = self.finish_disk_job(loop_id, number) {
+            self.deliver(loop_id, Input::DiskJobDone(done));
         }
     }
 
     /// Removes a job and returns its result. Runs the job if it is still waiting.
     pub(super) fn finish_disk_job(
         &mut self,
-        node: NodeId,
+        loop_id: LoopId,
         number: u64,
     ) -> Option<DiskJobDone<NodeDisk>> {
-        let job = match self.replica_loop(node)?.disk_jobs.remove(&number)? {
+        let job = match self.replica_loop(loop_id)?.disk_jobs.remove(&number)? {
             DiskJobState::Waiting(job) => job,
             DiskJobState::Done(done) => return Some(done),
         };
 
+        let node = loop_id.node;
         let mut before_step = None;
         let mut cleared_paths = Vec::new();
         match &job {
@@ -99,8 +100,8 @@ impl World {
             DiskJob::Open(..) | DiskJob::Delete(..) => {}
         }
 
-        let clocks = SimShell { world: self, node }.clocks();
-        let done = job.run(&self.process(node)?.directory_state, clocks);
+        let process = self.process(node)?;
+        let done = job.run(&process.directory_state, self.clocks_of(node, process));
 
         match (&done, before_step) {
             (DiskJobDone::Stepped(id, replica, actions), Some(before)) => {

@@ -11,40 +11,42 @@ use rand::Rng;
 use crate::cluster::loop_state::FlushState;
 use crate::environment::clock::{ms, us};
 use crate::environment::disk::sync_checkpoint;
-use crate::events::{JournalStep, LoopEvent, SimEvent};
+use crate::events::{JournalStep, LoopEvent, LoopId, SimEvent};
 use crate::trace::note;
 use crate::world::World;
 
 impl World {
     /// Starts the flushes that the host has added since the last call.
-    pub(super) fn submit_flushes(&mut self, node: NodeId) {
-        let flushes = self.replica_loop(node).map(|it| &mut it.next_flushes);
+    pub(super) fn submit_flushes(&mut self, loop_id: LoopId) {
+        let node = loop_id.node;
+        let flushes = self.replica_loop(loop_id).map(|it| &mut it.next_flushes);
         for (id, ticket) in flushes.map(std::mem::take).unwrap_or_default() {
             let wait = self.remaining_stall(node) + self.draw_delay();
-            let Some(replica_loop) = self.replica_loop(node) else {
+            let Some(process) = self.process_mut(node) else {
                 return;
             };
-            replica_loop.last_number += 1;
-            let number = replica_loop.last_number;
+            process.last_flush += 1;
+            let number = process.last_flush;
             let flush = (id, FlushState::Waiting(ticket));
-            replica_loop.flushes.insert(number, flush);
-            self.schedule_for_loop(node, wait, LoopEvent::RunFlush(number));
+            process.flushes.insert(number, flush);
+            self.schedule_for_loop(loop_id, wait, LoopEvent::RunFlush(number));
         }
     }
 
-    /// Runs a flush. If the run uses the journal, the node's other waiting flushes join it.
-    pub(super) fn run_flush(&mut self, node: NodeId, number: u64) {
+    /// Runs a flush. If the run uses the journal, the waiting flushes of all the node's loops join it.
+    pub(super) fn run_flush(&mut self, loop_id: LoopId, number: u64) {
+        let node = loop_id.node;
         // The disk may have stalled since the flush was scheduled.
         let stall = self.remaining_stall(node);
         if stall > Duration::ZERO {
-            return self.schedule_for_loop(node, stall, LoopEvent::RunFlush(number));
+            return self.schedule_for_loop(loop_id, stall, LoopEvent::RunFlush(number));
         }
 
         let uses_journal = self.journal_options.capacity_bytes > 0;
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        let flushes = &mut process.replica_loop.flushes;
+        let flushes = &mut process.flushes;
         if !matches!(flushes.get(&number), Some((_, FlushState::Waiting(_)))) {
             return;
         }
@@ -67,15 +69,15 @@ impl World {
         }
         for (number, _) in members {
             let wait = self.draw_delay();
-            self.schedule_for_loop(node, wait, LoopEvent::ReportFlush(number));
+            self.schedule_for_loop(loop_id, wait, LoopEvent::ReportFlush(number));
         }
         self.schedule_checkpoint(node);
     }
 
-    /// Passes the result of a flush to the replica loop. Runs the flush if it is still waiting.
+    /// Passes the result of a flush to the loop of its partition. Runs the flush if it is still waiting.
     pub(super) fn report_flush(&mut self, node: NodeId, number: u64) {
-        let replica_loop = self.replica_loop(node);
-        let Some((id, state)) = replica_loop.and_then(|it| it.flushes.remove(&number)) else {
+        let process = self.process_mut(node);
+        let Some((id, state)) = process.and_then(|it| it.flushes.remove(&number)) else {
             return;
         };
         let done = match state {

@@ -32,10 +32,9 @@ pub(crate) struct ReplicaLoop {
 
     /// The flushes that the host has not submitted yet.
     pub(crate) next_flushes: Vec<(TopicPartition, FlushTicket<NodeDisk>)>,
-    /// The flushes and disk jobs whose results the host has not received, by their numbers.
-    pub(crate) flushes: BTreeMap<u64, (TopicPartition, FlushState)>,
+    /// The disk jobs whose results the host has not received, by their numbers.
     pub(crate) disk_jobs: BTreeMap<u64, DiskJobState>,
-    pub(crate) last_number: u64,
+    pub(crate) last_disk_job: u64,
 }
 
 pub(crate) enum FlushState {

@@ -9,10 +9,11 @@ use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica, Outcome};
 use quorate_replication::{KeptEpochs, ProposalId, Replica, RequestId};
 use quorate_types::{
-    BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
+    BootId, BrokerEpoch, DirectoryId, Incarnation, LoopCount, NodeId, RaftIndex, Term,
+    TopicPartition,
 };
 
-use crate::cluster::loop_state::{PublishedReplica, ReplicaLoop};
+use crate::cluster::loop_state::{FlushState, PublishedReplica, ReplicaLoop};
 use crate::cluster::planning::Planning;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::NodeClock;
@@ -122,7 +123,12 @@ pub(crate) struct Process {
     /// Whether a log could not be read at startup. Its replica stays offline until the next start.
     pub(crate) has_unreadable_log: bool,
     pub(crate) directory_state: DirectoryState<NodeDisk>,
-    pub(crate) replica_loop: ReplicaLoop,
+    pub(crate) loop_count: LoopCount,
+    /// By the index of their lanes.
+    pub(crate) replica_loops: Vec<ReplicaLoop>,
+    /// The flushes of all loops whose results have not been delivered, by their numbers.
+    pub(crate) flushes: BTreeMap<u64, (TopicPartition, FlushState)>,
+    pub(crate) last_flush: u64,
     pub(crate) replicas: BTreeMap<TopicPartition, PublishedReplica>,
     pub(crate) kept_epochs: KeptEpochs,
     /// Replicas that recovery found damaged, until the registration that reports them is applied.
@@ -156,7 +162,8 @@ pub(crate) struct Process {
 impl Process {
     /// See [`World::replica`](crate::world::World::replica).
     pub(crate) fn replica(&self, id: TopicPartition) -> Option<&Replica<NodeDisk>> {
-        self.replica_loop.host.as_ref()?.replica(&id)
+        let replica_loop = &self.replica_loops[self.loop_count.loop_of(&id).index()];
+        replica_loop.host.as_ref()?.replica(&id)
     }
 }
 

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_replication::{Input, Shell};
 use quorate_types::NodeId;
 use rand::Rng;
 
 use crate::cluster::node::Process;
 use crate::cluster::shell::SimShell;
 use crate::environment::clock::ms;
-use crate::events::SimEvent;
+use crate::events::{LoopId, SimEvent};
 use crate::trace::note;
 use crate::world::World;
 
@@ -30,8 +29,8 @@ impl World {
         self.counts.starts += 1;
 
         let process_id = self.process_id(node);
-        let image = SimShell { world: self, node }.newest_image();
-        self.deliver(node, Input::Image(image));
+        let index = self.process(node).map_or(0, |process| process.image);
+        self.deliver_image(node, index);
         self.schedule_missed_images(node);
 
         let delay = self.draw_delay();
@@ -40,7 +39,7 @@ impl World {
         self.schedule_pulses(node);
         self.start_coordinator(node);
         if self.is_permanently_blocked(node) {
-            self.block_replica_loop(node);
+            self.block_any_replica_loop(node);
         }
 
         // Leader restore is off: a new process never leads in the term of the old one.
@@ -167,21 +166,35 @@ impl World {
         for event in stash {
             self.handle(event);
         }
-        self.run_turn(node);
+        for loop_id in self.loops_of(node) {
+            self.run_turn(loop_id);
+        }
     }
 
     /// Closes every log, and marks the stop as clean if none failed.
     pub(crate) fn stop_cleanly(&mut self, node: NodeId) {
         note!(self, None, "node {node} stops cleanly");
-        self.stop_replica_loop(node);
+        let loops = self.loops_of(node);
+        for loop_id in &loops {
+            self.stop_replica_loop(*loop_id);
+        }
+        self.finish_flushes(node);
         let Some(mut process) = self.end_process(node) else {
             return;
         };
 
-        let host = process.replica_loop.host.take();
-        let shell = &mut SimShell { world: self, node };
-        let is_clean = host.is_some_and(|host| host.close(shell, &process.disk, || {}));
-        if is_clean && !process.replica_loop.disk_jobs.is_empty() {
+        let mut is_clean = true;
+        let mut has_disk_jobs = false;
+        for (loop_id, replica_loop) in loops.into_iter().zip(&mut process.replica_loops) {
+            let host = replica_loop.host.take();
+            let shell = &mut SimShell {
+                world: self,
+                loop_id,
+            };
+            is_clean &= host.is_some_and(|host| host.close(shell, &process.disk, || {}));
+            has_disk_jobs |= !replica_loop.disk_jobs.is_empty();
+        }
+        if is_clean && has_disk_jobs {
             let why = format!("R9 node {node} calls its stop clean while a disk job is running");
             self.report_violation(None, why);
         }
@@ -196,27 +209,32 @@ impl World {
         self.start_later(node);
     }
 
-    /// Runs the last turn of a replica loop, and completes its disk jobs and flushes at once.
-    fn stop_replica_loop(&mut self, node: NodeId) {
+    /// Runs the last turn of a replica loop, and completes its disk jobs at once.
+    fn stop_replica_loop(&mut self, loop_id: LoopId) {
         // The request to stop is the last input of its turn.
-        self.handle_mail(node);
-        self.call_host(node, |host, _| host.begin_stop());
-        let Some(replica_loop) = self.replica_loop(node) else {
+        self.handle_mail(loop_id);
+        self.call_host(loop_id, |host, _| host.begin_stop());
+        let Some(replica_loop) = self.replica_loop(loop_id) else {
             return;
         };
         replica_loop.is_in_turn = true;
 
         for number in Vec::from_iter(replica_loop.disk_jobs.keys().copied()) {
-            self.report_disk_job(node, number);
+            self.report_disk_job(loop_id, number);
         }
-        self.handle_mail(node);
-        self.call_host(node, |host, shell| host.end_turn(shell));
+        self.handle_mail(loop_id);
+        self.call_host(loop_id, |host, shell| host.end_turn(shell));
+        self.submit_flushes(loop_id);
+    }
 
-        self.submit_flushes(node);
-        let flushes = self.replica_loop(node).map(|it| it.flushes.keys().copied());
+    /// Completes the flushes of a node whose loops have stopped, and passes their results to the hosts.
+    fn finish_flushes(&mut self, node: NodeId) {
+        let flushes = self.process(node).map(|it| it.flushes.keys().copied());
         for number in Vec::from_iter(flushes.into_iter().flatten()) {
             self.report_flush(node, number);
         }
-        self.handle_mail(node);
+        for loop_id in self.loops_of(node) {
+            self.handle_mail(loop_id);
+        }
     }
 }

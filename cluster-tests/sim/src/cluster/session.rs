@@ -43,6 +43,7 @@ impl World {
             seen_index: process.directory_state.seen_index_at_open(),
             was_older_copy: process.directory_state.was_older_copy(),
             damaged: process.damaged.clone(),
+            replica_loops: process.loop_count,
             ..RegisterBroker::new(node, state.directory, process.incarnation, endpoint)
         })
     }
@@ -72,7 +73,9 @@ impl World {
         state.seen = seen;
         state.has_replaced_disk = false;
         state.may_have_damage_mark = state.has_failed_sync;
-        self.deliver(node, Input::Registered(epoch));
+        for loop_id in self.loops_of(node) {
+            self.deliver(loop_id, Input::Registered(epoch));
+        }
         self.continue_rolling_restart(node);
     }
 
@@ -99,7 +102,7 @@ impl World {
 
         self.update_controller_contact(node);
         self.update_controller_image(node, &image);
-        self.deliver(node, Input::Image(image));
+        self.deliver_image(node, index);
         self.report_progress(node);
         self.update_coordinator_image(node);
         self.notify_queue_driver(node, None);

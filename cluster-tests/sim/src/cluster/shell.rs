@@ -1,4 +1,4 @@
-//! Carries out the outputs of a node's host with the simulated network, disk and quorum. It must decide nothing about
+//! Carries out the outputs of a host with the simulated network, disk and quorum. It must decide nothing about
 //! replicas, because the broker does not run it.
 
 use std::collections::BTreeSet;
@@ -6,50 +6,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::TopicSettings;
-use quorate_log::{LogOptions, PartitionLog};
+use quorate_log::{LogOptions, PartitionLog, TailBudget};
 use quorate_metadata::{MetadataImage, TransactionChange};
 use quorate_replication::{
-    Action, Clocks, Event, Output, ReadHistory, ReadView, Replica, Shell, StreamId,
+    Action, Clocks, Event, LeaderLink, Output, ReadHistory, ReadView, Replica, Shell, StreamId,
 };
 use quorate_types::{NodeId, TopicPartition};
 
 use crate::cluster::loop_state::PublishedReplica;
 use crate::cluster::node::{Process, ProposalPurpose};
 use crate::environment::disk::NodeDisk;
-use crate::events::LoopEvent;
+use crate::events::{LoopEvent, LoopId};
 use crate::trace::note;
 use crate::world::World;
 
-/// The world as one node's host sees it.
+/// The world as one host sees it.
 pub(crate) struct SimShell<'a> {
     pub(crate) world: &'a mut World,
-    pub(crate) node: NodeId,
+    pub(crate) loop_id: LoopId,
 }
 
 impl SimShell<'_> {
     fn process(&self) -> &Process {
-        let process = self.world.process(self.node);
+        let process = self.world.process(self.loop_id.node);
         process.expect("a host runs only in its process")
     }
 
     /// Runs work on another simulated thread.
     fn spawn(&mut self, event: LoopEvent) {
         let wait = self.world.draw_delay();
-        self.world.schedule_for_loop(self.node, wait, event);
+        self.world.schedule_for_loop(self.loop_id, wait, event);
     }
 }
 
 impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
     fn perform(&mut self, output: Output<'_, NodeDisk, TopicPartition>) {
         let world = &mut *self.world;
-        let node = self.node;
+        let loop_id = self.loop_id;
+        let node = loop_id.node;
         if world.is_dying(node) {
             return;
         }
 
         match output {
             Output::ToFollower(stream, message) => world.send_to_follower(node, stream, message),
-            Output::ToLeader(leader, message, _) => world.send_to_leader(node, leader, message),
+            Output::ToLeader(link, message, _) => world.send_to_leader(node, link, message),
             Output::Propose(id, number, command) => {
                 world.propose_for_replica(node, id, number, command);
             }
@@ -60,21 +61,21 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
                 world.propose_change(node, None, TransactionChange::Abort(key));
             }
             Output::Flush(id, ticket) => {
-                if let Some(replica_loop) = world.replica_loop(node) {
+                if let Some(replica_loop) = world.replica_loop(loop_id) {
                     replica_loop.next_flushes.push((id, ticket));
                 }
             }
-            Output::SubmitFlushes => world.submit_flushes(node),
+            Output::SubmitFlushes => world.submit_flushes(loop_id),
             Output::Read(id, ticket) => self.spawn(LoopEvent::RunRead(id, ticket)),
             Output::FileWork(work) => self.spawn(LoopEvent::RunFileWork(work)),
             Output::Compact(id, ticket, _) => {
                 let wait = world.draw_delay() + world.queue_compaction(node, id);
-                world.schedule_for_loop(node, wait, LoopEvent::RunCompaction(id, ticket));
+                world.schedule_for_loop(loop_id, wait, LoopEvent::RunCompaction(id, ticket));
             }
             Output::Repair(id, ticket, sources) => {
                 self.spawn(LoopEvent::RunRepair(id, ticket, sources));
             }
-            Output::DiskJob(job) => world.start_disk_job(node, job),
+            Output::DiskJob(job) => world.start_disk_job(loop_id, job),
             Output::Publish {
                 published: id,
                 view,
@@ -101,13 +102,15 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
     }
 
     fn add_replica(&mut self, id: TopicPartition, log: &PartitionLog<NodeDisk>) -> TopicPartition {
-        let node = self.node;
+        let node = self.loop_id.node;
         let end = log.log_end();
         note!(
             self.world,
             Some(id),
             "node {node} opens its log, which ends at {end}"
         );
+        // A few batches exceed the share, so that leaders rely on pinned batches and on reads from disk (S9, S10).
+        log.share_tail(TailBudget::new(1_600));
 
         let replica = PublishedReplica {
             view: ReadView::default(),
@@ -126,16 +129,11 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
     }
 
     fn now(&self) -> Duration {
-        self.world.clock_of(self.node)
+        self.world.clock_of(self.loop_id.node)
     }
 
     fn clocks(&self) -> Clocks {
-        Clocks {
-            now: self.now(),
-            wall: self.world.node(self.node).clock.wall(self.world.now),
-            controller_contact: self.process().controller_contact,
-            cluster_time: self.world.cluster_time(self.node),
-        }
+        self.world.clocks_of(self.loop_id.node, self.process())
     }
 
     fn newest_image(&self) -> Arc<MetadataImage> {
@@ -169,7 +167,7 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
         controller.is_some_and(|id| process.pulses.is_link_cut(node, id, self.now()))
     }
 
-    fn take_broken_links(&mut self) -> BTreeSet<NodeId> {
+    fn take_broken_links(&mut self) -> BTreeSet<LeaderLink> {
         BTreeSet::new()
     }
 
@@ -183,7 +181,7 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
 
     fn before_step(&mut self, id: &TopicPartition, event: Option<&Event>, _now: Duration) {
         if matches!(event, Some(Event::Tick))
-            && let Some(replica) = self.world.published_mut(self.node, *id)
+            && let Some(replica) = self.world.published_mut(self.loop_id.node, *id)
         {
             replica.tick_due_at = None;
         }
@@ -195,13 +193,23 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
         replica: &Replica<NodeDisk>,
         actions: &[Action<NodeDisk>],
     ) {
-        self.world.note_deadline(self.node, id, replica);
-        self.world.check_step(self.node, id, replica, actions);
+        self.world.note_deadline(self.loop_id.node, id, replica);
+        self.world
+            .check_step(self.loop_id.node, id, replica, actions);
     }
 }
 
 impl World {
-    /// Called when readers see a new state of a replica, or that it is gone. The node's host is running, so this may only
+    pub(super) fn clocks_of(&self, node: NodeId, process: &Process) -> Clocks {
+        Clocks {
+            now: self.clock_of(node),
+            wall: self.node(node).clock.wall(self.now),
+            controller_contact: process.controller_contact,
+            cluster_time: self.cluster_time(node),
+        }
+    }
+
+    /// Called when readers see a new state of a replica, or that it is gone. The replica's host is running, so this may only
     /// schedule events.
     fn on_published(&mut self, node: NodeId, id: TopicPartition) {
         if self.remote.is_some() {

@@ -7,7 +7,7 @@ use quorate_config::TopicSettings;
 use quorate_liveness::Timekeeper;
 use quorate_log::{DirectoryState, LogError, PartitionLog, ReadError, open_journal};
 use quorate_replication::{NodeCounters, Recovery};
-use quorate_types::{Incarnation, NodeId, TopicPartition};
+use quorate_types::{Incarnation, LoopCount, NodeId, TopicPartition};
 use rand::Rng;
 
 use crate::cluster::loop_state::{Host, ReplicaLoop};
@@ -35,7 +35,12 @@ impl World {
             return false;
         };
         let process_id = process.process_id;
-        note!(self, None, "node {node} starts process {process_id}");
+        let loops = process.loop_count;
+        note!(
+            self,
+            None,
+            "node {node} starts process {process_id} with {loops} loops"
+        );
 
         let recovery = match self.recover_logs(node, &process.directory_state) {
             Ok(recovery) => recovery,
@@ -64,15 +69,27 @@ impl World {
 
         let counters = NodeCounters::new(process_id << 32);
         let now = self.clock_of(node);
-        let mut host = Host::new(node, self.plan.timing, self.plan.host, counters, now);
-        for (id, log) in recovery.logs {
-            host.add_recovered(&mut SimShell { world: self, node }, id, log);
-            if let Some(replica) = host.replica(&id) {
-                self.check_step(node, id, replica, &[]);
+        let mut logs = recovery.logs;
+        for loop_id in self.loops_of(node) {
+            let lanes = loop_id.lanes;
+            let counters = Arc::clone(&counters);
+            let mut host = Host::new(node, lanes, self.plan.timing, self.plan.host, counters, now);
+            for (id, log) in logs.extract_if(.., |(id, _)| lanes.contains(id)) {
+                host.add_recovered(
+                    &mut SimShell {
+                        world: self,
+                        loop_id,
+                    },
+                    id,
+                    log,
+                );
+                if let Some(replica) = host.replica(&id) {
+                    self.check_step(node, id, replica, &[]);
+                }
             }
-        }
-        if let Some(replica_loop) = self.replica_loop(node) {
-            replica_loop.host = Some(Box::new(host));
+            if let Some(replica_loop) = self.replica_loop(loop_id) {
+                replica_loop.host = Some(Box::new(host));
+            }
         }
         true
     }
@@ -80,6 +97,8 @@ impl World {
     /// Opens the node's directory for a new process. Returns `None` if the disk fails.
     fn new_process(&mut self, node: NodeId) -> Option<Process> {
         let random = self.rng.random();
+        let loop_count = LoopCount::try_from([1, 2, 4][self.rng.random_range(0..3)]);
+        let loop_count = loop_count.expect("the count is valid");
         // The node's metadata store may lag behind what the last process had applied. The later images arrive again.
         let image = self.rng.random_range(0..=self.node(node).last_image);
         let image = image.max(self.quorum.first_image);
@@ -109,7 +128,10 @@ impl World {
             has_journal_failed: false,
             has_unreadable_log: false,
             directory_state,
-            replica_loop: ReplicaLoop::default(),
+            loop_count,
+            replica_loops: loop_count.loops().map(|_| ReplicaLoop::default()).collect(),
+            flushes: BTreeMap::new(),
+            last_flush: 0,
             replicas: BTreeMap::new(),
             kept_epochs: Default::default(),
             damaged: Vec::new(),

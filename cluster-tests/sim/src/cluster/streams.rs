@@ -4,30 +4,48 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_replication::{FollowerMessage, Input, LeaderMessage, StreamId, ToFollower, ToLeader};
-use quorate_types::NodeId;
+use quorate_replication::{
+    FollowerMessage, Input, LeaderLink, LeaderMessage, StreamId, ToFollower, ToLeader,
+};
+use quorate_types::{Lanes, NodeId};
 use rand::Rng;
 
 use crate::environment::clock::{ms, us};
+use crate::environment::disk::NodeDisk;
 use crate::environment::network::{Stream, StreamToLeader, Traffic};
-use crate::events::SimEvent;
+use crate::events::{LoopId, SimEvent};
 use crate::trace::note;
 use crate::world::World;
 
 impl World {
+    /// The loop at which a stream with these lanes ends. `None` if the node is down, or has too many loops for it (R24).
+    fn loop_of_stream(&self, node: NodeId, lanes: Lanes) -> Option<LoopId> {
+        let lanes = self.process(node)?.loop_count.loop_of_stream(lanes)?;
+        Some(LoopId { node, lanes })
+    }
+
+    fn deliver_from_stream(&mut self, node: NodeId, lanes: Lanes, input: Input<NodeDisk>) {
+        if let Some(loop_id) = self.loop_of_stream(node, lanes) {
+            self.deliver(loop_id, input);
+        }
+    }
+
     /// Sends a follower's message. Without a stream the message is lost, and a stream is opened.
-    pub(crate) fn send_to_leader(&mut self, follower: NodeId, leader: NodeId, message: ToLeader) {
+    pub(crate) fn send_to_leader(&mut self, follower: NodeId, link: LeaderLink, message: ToLeader) {
         if let ToLeader::Replica(FollowerMessage::Subscribe(subscribe)) = &message {
             let subscription = (follower, subscribe.subscription);
             self.streams
                 .asked
                 .insert(subscription, subscribe.leader_epoch);
+            if let Some(links) = &mut self.streams.subscribed_links {
+                links.insert((follower, link));
+            }
         }
 
-        match self.streams.to_leaders.get(&(follower, leader)).copied() {
+        match self.streams.to_leaders.get(&(follower, link)).copied() {
             Some(StreamToLeader::Opening) => {}
             Some(StreamToLeader::Open(stream)) => {
-                let arrival = self.draw_arrival(follower, leader);
+                let arrival = self.draw_arrival(follower, link.leader);
                 if let Some(state) = self.streams.open.get_mut(&stream) {
                     state.up_at = state.up_at.max(arrival);
                     let wait = state.up_at - self.now;
@@ -36,12 +54,12 @@ impl World {
             }
             None => {
                 let to_leaders = &mut self.streams.to_leaders;
-                to_leaders.insert((follower, leader), StreamToLeader::Opening);
+                to_leaders.insert((follower, link), StreamToLeader::Opening);
                 let wait = self.draw_delay();
                 let event = SimEvent::OpenStream {
                     follower,
                     process_id: self.process_id(follower),
-                    leader,
+                    link,
                 };
                 self.schedule(wait, event);
             }
@@ -79,17 +97,18 @@ impl World {
         arrival.max(blocked_until.unwrap_or_default())
     }
 
-    /// Opens a stream if both ends run and reach each other.
-    pub(crate) fn open_stream(&mut self, follower: NodeId, leader: NodeId) {
+    /// Opens a stream if both ends run and reach each other, and the leader accepts its lanes.
+    pub(crate) fn open_stream(&mut self, follower: NodeId, link: LeaderLink) {
+        let LeaderLink { leader, lanes } = link;
         let is_reachable = self
             .process(leader)
             .is_some_and(|process| !process.is_paused)
             && self
                 .network
                 .can_connect(follower, leader, Traffic::Replication, self.now);
-        if !is_reachable {
-            self.streams.to_leaders.remove(&(follower, leader));
-            return self.deliver(follower, Input::LeaderStreamClosed(leader));
+        if !is_reachable || self.loop_of_stream(leader, lanes).is_none() {
+            self.streams.to_leaders.remove(&(follower, link));
+            return self.deliver_from_stream(follower, lanes, Input::LeaderStreamClosed(link));
         }
 
         self.streams.next_stream += 1;
@@ -108,6 +127,7 @@ impl World {
             follower_process_id: self.process_id(follower),
             leader,
             leader_process_id: self.process_id(leader),
+            lanes,
             up_at: self.now,
             down_at,
             follower_has_it: true,
@@ -115,11 +135,16 @@ impl World {
         };
         self.streams.open.insert(stream, state);
         let to_leaders = &mut self.streams.to_leaders;
-        to_leaders.insert((follower, leader), StreamToLeader::Open(stream));
-        note!(self, None, "stream {}: {follower} -> {leader}", stream.0);
+        to_leaders.insert((follower, link), StreamToLeader::Open(stream));
+        note!(
+            self,
+            None,
+            "stream {}: {follower} -> {leader}, lanes {lanes}",
+            stream.0
+        );
 
-        self.deliver(leader, Input::FollowerStreamOpened(stream));
-        self.deliver(follower, Input::LeaderStreamOpened(leader));
+        self.deliver_from_stream(leader, lanes, Input::FollowerStreamOpened(stream));
+        self.deliver_from_stream(follower, lanes, Input::LeaderStreamOpened(link));
     }
 
     fn is_flapping(&self, node: NodeId) -> bool {
@@ -141,6 +166,7 @@ impl World {
         };
         let from = state.follower;
         let to = state.leader;
+        let lanes = state.lanes;
         if self.process_id(to) != state.leader_process_id {
             return;
         }
@@ -160,8 +186,9 @@ impl World {
                 );
             }
         }
-        self.deliver(
+        self.deliver_from_stream(
             to,
+            lanes,
             Input::FromFollower {
                 stream,
                 from,
@@ -210,6 +237,7 @@ impl World {
         };
         let from = state.leader;
         let to = state.follower;
+        let link = state.link();
         if self.process_id(to) != state.follower_process_id || !state.follower_has_it {
             return;
         }
@@ -226,7 +254,7 @@ impl World {
                 );
             }
         }
-        self.deliver(to, Input::FromLeader { from, message });
+        self.deliver_from_stream(to, link.lanes, Input::FromLeader { link, message });
     }
 
     /// Breaks a stream. The follower notices at once; messages that it had sent may still reach the
@@ -240,7 +268,7 @@ impl World {
         }
         state.follower_has_it = false;
         let follower = state.follower;
-        let leader = state.leader;
+        let link = state.link();
         let process_id = state.follower_process_id;
         self.streams.congested.remove(&stream);
 
@@ -260,8 +288,8 @@ impl World {
         note!(self, None, "stream {} breaks", stream.0);
 
         if self.process_id(follower) == process_id {
-            self.streams.to_leaders.remove(&(follower, leader));
-            self.deliver(follower, Input::LeaderStreamClosed(leader));
+            self.streams.to_leaders.remove(&(follower, link));
+            self.deliver_from_stream(follower, link.lanes, Input::LeaderStreamClosed(link));
         }
     }
 
@@ -270,14 +298,22 @@ impl World {
             return;
         };
         if self.process_id(state.leader) == state.leader_process_id {
-            self.deliver(state.leader, Input::FollowerStreamClosed(stream));
+            self.deliver_from_stream(
+                state.leader,
+                state.lanes,
+                Input::FollowerStreamClosed(stream),
+            );
         }
     }
 
     pub(crate) fn stream_writable(&mut self, stream: StreamId) {
         self.streams.congested.remove(&stream);
         if let Some(state) = self.streams.open.get(&stream) {
-            self.deliver(state.leader, Input::FollowerStreamWritable(stream));
+            self.deliver_from_stream(
+                state.leader,
+                state.lanes,
+                Input::FollowerStreamWritable(stream),
+            );
         }
     }
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_replication::{StreamId, ToLeader};
-use quorate_types::{LeaderEpoch, NodeId, SubscriptionId};
+use quorate_replication::{LeaderLink, StreamId, ToLeader};
+use quorate_types::{Lanes, LeaderEpoch, NodeId, SubscriptionId};
 
 /// A kind of traffic. Each kind has its own connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +82,7 @@ pub(crate) struct Stream {
     pub(crate) follower_process_id: u64,
     pub(crate) leader: NodeId,
     pub(crate) leader_process_id: u64,
+    pub(crate) lanes: Lanes,
     /// When the last message to the leader arrives; later messages must not overtake it.
     pub(crate) up_at: Duration,
     /// When the last message to the follower arrives.
@@ -90,6 +91,16 @@ pub(crate) struct Stream {
     /// Messages to the leader that are held back until the follower's next subscription on another
     /// stream, so that they arrive after it.
     pub(crate) held: Option<VecDeque<ToLeader>>,
+}
+
+impl Stream {
+    /// The follower's name for the stream.
+    pub(crate) fn link(&self) -> LeaderLink {
+        LeaderLink {
+            leader: self.leader,
+            lanes: self.lanes,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -101,10 +112,12 @@ pub(crate) enum StreamToLeader {
 #[derive(Default)]
 pub(crate) struct Streams {
     pub(crate) open: BTreeMap<StreamId, Stream>,
-    pub(crate) to_leaders: BTreeMap<(NodeId, NodeId), StreamToLeader>,
+    pub(crate) to_leaders: BTreeMap<(NodeId, LeaderLink), StreamToLeader>,
     pub(crate) next_stream: u64,
     /// The leader epoch that each subscription was requested at.
     pub(crate) asked: BTreeMap<(NodeId, SubscriptionId), LeaderEpoch>,
+    /// While a checker collects them, the follower and the stream of each new subscription.
+    pub(crate) subscribed_links: Option<BTreeSet<(NodeId, LeaderLink)>>,
     /// Streams whose send buffer is full.
     pub(crate) congested: BTreeSet<StreamId>,
     /// Until when the new streams of a node break soon after they have opened.

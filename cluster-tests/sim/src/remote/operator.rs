@@ -204,7 +204,9 @@ impl World {
 
     pub(super) fn replace_leader(&mut self, node: NodeId) {
         let time = ms(self.rng.random_range(50..150));
-        self.block_replica_loop_for(node, time);
+        for loop_id in self.loops_of(node) {
+            self.block_replica_loop_for(loop_id, time);
+        }
         self.fence_live_broker(node);
     }
 

@@ -62,7 +62,7 @@ impl Broker {
                     .await?;
                 let start = LogStart { offset, batch };
                 let mail = Mail::event(partition, Event::DeleteBefore { epoch, start });
-                self.inner.mailbox.send(mail).await;
+                self.inner.mailboxes.of(&partition).send(mail).await;
             }
 
             // `settled_start` is the log start that every replica that could become leader has reached.

@@ -577,7 +577,7 @@ impl FetchSet {
                         read(
                             source.hosted,
                             &inner.fetch_metrics,
-                            &inner.mailbox,
+                            inner.mailboxes.of(&source.id),
                             source.id,
                             range,
                             limit,

@@ -4,6 +4,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_macros::boxed;
 use quorate_net::aligned_interval;
 use quorate_replication::ProduceError;
@@ -124,10 +125,10 @@ impl Broker {
         self.is_registered()
     }
 
-    /// Waits for `work`, which depends on the replica loop. Gives up early if another node may have become the leader.
+    /// Waits for `work`, which depends on a replica loop. Gives up early if another node may have become the leader.
     ///
     /// # Errors
-    /// [`ProduceError::LeadershipLost`] if the replica loop is blocked, or if `work` has taken a session timeout and the
+    /// [`ProduceError::LeadershipLost`] if any replica loop is blocked, or if `work` has taken a session timeout and the
     /// controller has not responded for that long either. [`ProduceError::TimedOut`] at `until`.
     pub(crate) async fn wait_unless_blocked<T>(
         &self,
@@ -219,8 +220,11 @@ impl Broker {
     #[boxed]
     pub async fn stop(&self, max_wait: Duration) -> io::Result<Option<BrokerEpoch>> {
         let inner = &self.inner;
-        let (sender, receiver) = oneshot::channel();
-        inner.mailbox.notify(Mail::Stop(sender));
+        let replies = join_all(inner.mailboxes.all().iter().map(|mailbox| {
+            let (sender, receiver) = oneshot::channel();
+            mailbox.notify(Mail::Stop(sender));
+            receiver
+        }));
 
         let give_up = async {
             sleep(max_wait).await;
@@ -242,7 +246,7 @@ impl Broker {
         };
 
         let logs_closed = tokio::select! {
-            logs_closed = receiver => logs_closed.unwrap_or(false),
+            replies = replies => replies.iter().all(|reply| *reply == Ok(true)),
             result = give_up => {
                 inner.cancel.cancel();
                 return result;
@@ -255,20 +259,15 @@ impl Broker {
             let _cancelled = task.await;
         }
 
-        let handle = self.inner.replica_loop.lock().take();
-        let thread_ended = match handle {
-            Some(replica_loop) => {
-                tokio::task::spawn_blocking(move || replica_loop.join().is_ok()).await
-            }
-            None => Ok(false),
-        };
+        let threads = inner.loop_threads.clone();
+        let threads_ended = tokio::task::spawn_blocking(move || threads.join()).await;
 
         let epoch = *self.inner.epoch.borrow();
-        let is_clean = logs_closed && thread_ended.unwrap_or(false);
+        let is_clean = logs_closed && threads_ended.unwrap_or(false);
         Ok(if is_clean { epoch } else { None })
     }
 
-    /// Waits until log recovery, the journal, the replica loop or a background task fails, and returns the reason.
+    /// Waits until log recovery, the journal, a replica loop or a background task fails, and returns the reason.
     #[boxed]
     pub async fn wait_for_failure(&self) -> String {
         let mut check = aligned_interval(CHECK_INTERVAL);
@@ -281,12 +280,8 @@ impl Broker {
                 return failure.to_owned();
             }
 
-            let replica_loop = self.inner.replica_loop.lock();
-            if replica_loop
-                .as_ref()
-                .is_some_and(|thread| thread.is_finished())
-            {
-                return "the thread that owns the logs has ended unexpectedly".to_owned();
+            if self.inner.loop_threads.has_any_ended() {
+                return "a thread that owns logs has ended unexpectedly".to_owned();
             }
 
             let tasks = self.inner.tasks.lock();

@@ -167,6 +167,7 @@ impl Broker {
         match preparation.await {
             Ok((batch, permit)) => {
                 call.batch = batch;
+                let mailbox = inner.mailboxes.of(&call.partition);
                 let mail = Mail::Produce {
                     call,
                     deadline,
@@ -176,9 +177,7 @@ impl Broker {
                 };
                 // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
                 // `reply_tx`, and the caller gets an error.
-                let _dropped = self
-                    .wait_unless_blocked(until, inner.mailbox.send(mail))
-                    .await;
+                let _dropped = self.wait_unless_blocked(until, mailbox.send(mail)).await;
             }
             Err(error) => {
                 count_error(&error);

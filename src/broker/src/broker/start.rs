@@ -1,19 +1,18 @@
 //! Assembles a broker and starts its threads and tasks.
 
-use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::{io, thread};
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use quorate_log::{DataDirectory, TailBudget};
-use quorate_metadata::{DamagedReplica, RegisterBroker};
+use quorate_metadata::RegisterBroker;
 use quorate_net::{SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
+use quorate_replication::NodeCounters;
 use quorate_types::BrokerEpoch;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, info_span};
 
@@ -22,8 +21,10 @@ use super::{Broker, BrokerConfig, BrokerInner};
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::flush_times::FlushTimes;
 use crate::disk::pressure::DiskPressure;
+use crate::disk::repairs::Repairer;
 use crate::disk::reports::watch_space;
 use crate::disk::scrubber::Scrubber;
+use crate::disk::work::DiskWork;
 use crate::error::BrokerError;
 use crate::fetch::budget::FetchBudget;
 use crate::groups::Groups;
@@ -39,10 +40,11 @@ use crate::remote::claims::renew_claims;
 use crate::remote::disk_space::free_uploaded_space;
 use crate::remote::leaders::{RemoteLeaders, RemoteParts};
 use crate::replicas::hosted::{HostedReplicas, NewLeader};
-use crate::replicas::mailbox::{Inbox, Mail, Mailbox, mailbox};
-use crate::replicas::replica_loop::ReplicaLoop;
+use crate::replicas::mailbox::{Mail, Mailbox, Mailboxes};
 use crate::replicas::shell::ReplicaLoopParts;
-use crate::streams::leader_links::LeaderLinks;
+use crate::replicas::threads::{LoopThreads, RecoveryResult};
+use crate::streams::leader_links::LinkParts;
+use crate::streams::lost_leaders::LostLeaders;
 use crate::totals::TotalCounters;
 use crate::transport::{ControllerLink, ReplicationTransport};
 
@@ -68,22 +70,32 @@ impl Broker {
         transport: Arc<dyn ReplicationTransport>,
         link: Arc<dyn ControllerLink>,
     ) -> Result<Self, BrokerError> {
-        let (mailbox, inbox) = mailbox();
+        let (mailboxes, inboxes) = Mailboxes::new(config.replica_loops);
         let clock = Clock::since(quorum.started());
         let contact = ControllerContact::new(config.lifecycle.session_timeout);
-        let progress = Progress::new(clock, quorum.clone(), config.timing.replica_lag_time_max);
+        let progress = Progress::new(
+            clock,
+            config.replica_loops,
+            quorum.clone(),
+            config.timing.replica_lag_time_max,
+        );
         let hosted = HostedReplicas::default();
         let cancel = CancellationToken::new();
         let tails = TailBudget::new(config.tail_cache_bytes);
         let runtime = Handle::current();
-        let links = LeaderLinks::new(transport, mailbox.clone(), cancel.clone());
-        let lost_leaders = links.lost.clone();
+        let lost_leaders = LostLeaders::default();
         let totals = Arc::<TotalCounters>::default();
         let flush_times = Arc::<FlushTimes>::default();
         let expiries = Expiries::new(quorum.clone(), hosted.clone(), Arc::clone(&directory));
         let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
         let (remote_leaders, new_leaders) = mpsc::unbounded_channel();
 
+        let repairer = Repairer {
+            me: config.node,
+            transport: Arc::clone(&transport),
+            quorum: quorum.clone(),
+            runtime: runtime.clone(),
+        };
         let parts = ReplicaLoopParts {
             remote_leaders,
             transaction_changes: Arc::clone(&transaction_changes),
@@ -95,15 +107,22 @@ impl Broker {
             directory: Arc::clone(&directory),
             hosted: hosted.clone(),
             tails: Arc::clone(&tails),
-            links,
+            counters: NodeCounters::new(1),
+            disk_work: Arc::new(DiskWork::new(mailboxes.clone(), repairer)),
+            closing: Arc::default(),
+            links: LinkParts {
+                transport,
+                lost: lost_leaders.clone(),
+                cancel: cancel.clone(),
+            },
             quorum: quorum.clone(),
             runtime,
-            mailbox: mailbox.clone(),
+            mailboxes: mailboxes.clone(),
             clock,
             contact: contact.clone(),
             progress: progress.clone(),
         };
-        let (replica_loop, recovery) = start_replica_loop(parts, inbox)?;
+        let (loop_threads, recovery) = LoopThreads::start(parts, inboxes)?;
 
         let (failure_sender, failure) = watch::channel(None);
         let (epoch, epoch_receiver) = watch::channel(None);
@@ -131,7 +150,7 @@ impl Broker {
             config: config.scrub,
             hosted: hosted.clone(),
             directory: Arc::clone(&directory),
-            mailbox: mailbox.clone(),
+            mailboxes: mailboxes.clone(),
             cancel: cancel.clone(),
         };
 
@@ -143,12 +162,6 @@ impl Broker {
         let log_stalls = progress
             .clone()
             .log_stalls(config.lifecycle.session_timeout);
-        let metadata = follow_metadata(
-            quorum.clone(),
-            epoch_receiver.clone(),
-            mailbox.clone(),
-            cancel.clone(),
-        );
         let disk_pressure = Arc::<DiskPressure>::default();
         let watch_disk_space = watch_space(
             quorum.clone(),
@@ -157,15 +170,24 @@ impl Broker {
             Arc::clone(&disk_pressure),
         );
         let (catching_up, catch_up) = watch_catch_up(&quorum, directory.incarnation());
-        let tasks = vec![
+        let mut tasks = vec![
             spawn_until_cancelled(&cancel, info_span!("catch-up"), catch_up),
             spawn_until_cancelled(&cancel, info_span!("disk-space"), watch_disk_space),
             spawn_until_cancelled(&cancel, info_span!("stalls"), log_stalls),
             spawn_until_cancelled(&cancel, info_span!("expired-offsets"), expiries.run()),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
             tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
-            tokio::spawn(metadata.instrument(info_span!("metadata"))),
         ];
+        // A task for each loop, so that a full mailbox does not keep images from the other loops.
+        for mailbox in mailboxes.all() {
+            let metadata = follow_metadata(
+                quorum.clone(),
+                epoch_receiver.clone(),
+                mailbox.clone(),
+                cancel.clone(),
+            );
+            tasks.push(tokio::spawn(metadata.instrument(info_span!("metadata"))));
+        }
 
         let cache_bytes = config.remote_bytes / 2;
         let broker = Self {
@@ -180,7 +202,8 @@ impl Broker {
                 hosted,
                 directory,
                 lost_leaders,
-                mailbox,
+                follower_budgets: Default::default(),
+                mailboxes,
                 quorum,
                 clock,
                 contact,
@@ -207,7 +230,7 @@ impl Broker {
                 catching_up,
                 failure,
                 cancel,
-                replica_loop: Mutex::new(Some(replica_loop)),
+                loop_threads,
                 tasks: Mutex::new(tasks),
             }),
         };
@@ -231,7 +254,7 @@ impl Broker {
             quorum: quorum(),
             changes: Arc::clone(&inner.remote_changes),
             hosted: inner.hosted.clone(),
-            mailbox: inner.mailbox.clone(),
+            mailboxes: inner.mailboxes.clone(),
             clock: inner.clock,
             contact: inner.contact.clone(),
             session_timeout: inner.session_timeout,
@@ -241,7 +264,7 @@ impl Broker {
             quorum(),
             directory,
             inner.hosted.clone(),
-            inner.mailbox.clone(),
+            inner.mailboxes.clone(),
             Arc::clone(&leaders),
         );
         let claims = renew_claims(store.clone(), quorum(), inner.directory.host_id());
@@ -268,12 +291,9 @@ fn spawn_until_cancelled(
     tokio::spawn(task.map(drop).instrument(span))
 }
 
-/// Delivers the damaged replicas once the logs are recovered.
-type Recovery = oneshot::Receiver<Result<Vec<DamagedReplica>, BrokerError>>;
-
 /// Runs the tasks that need the recovered logs, or reports why the recovery has failed.
 async fn run_after_recovery(
-    recovery: Recovery,
+    recovery: RecoveryResult,
     lifecycle: Lifecycle,
     scrubber: Scrubber,
     failure: watch::Sender<Option<String>>,
@@ -289,38 +309,6 @@ async fn run_after_recovery(
     failure.send_replace(Some(why));
 }
 
-/// Starts the thread that recovers the logs and then runs the replica loop.
-fn start_replica_loop(
-    parts: ReplicaLoopParts,
-    inbox: Inbox,
-) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
-    let progress = parts.progress.clone();
-    let (sender, recovery) = oneshot::channel();
-    let run = move || {
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(BrokerError::from);
-        match runtime.and_then(|runtime| Ok((runtime, ReplicaLoop::recover(parts)?))) {
-            Ok((runtime, (replica_loop, damaged))) => {
-                progress.set_replica_loop_runtime(runtime.handle().clone());
-                let _gone = sender.send(Ok(damaged));
-                // Run the loop as a task, because waking the future of `block_on` costs a system call even on this thread.
-                let result = runtime.block_on(runtime.spawn(replica_loop.run(inbox)));
-                // Do not wait for blocking tasks: a DNS lookup may still be running.
-                runtime.shutdown_background();
-                if let Err(error) = result {
-                    resume_unwind(error.into_panic());
-                }
-            }
-            Err(error) => {
-                let _gone = sender.send(Err(error));
-            }
-        }
-    };
-
-    let builder = thread::Builder::new().name("quorate-plane".to_owned());
-    Ok((builder.spawn(run)?, recovery))
-}
-
 /// The registration of this process. The damaged replicas are added when the logs are recovered.
 fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBroker {
     let id = directory.directory_id();
@@ -331,6 +319,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
         seen_index: directory.seen_index_at_open(),
         was_older_copy: directory.was_older_copy(),
         recovered_logs: directory.recovered_logs(),
+        replica_loops: config.replica_loops,
         internal: config.internal.clone(),
         rack: config.rack.clone(),
         min_level: quorate_metadata::MIN_LEVEL,
@@ -342,7 +331,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
     }
 }
 
-/// Sends the replica loop each new metadata image, and this broker's epoch once it is registered. Images may be skipped
+/// Sends a replica loop each new metadata image, and this broker's epoch once it is registered. Images may be skipped
 /// under load; the loop misses nothing, because it compares each image with the last one that it received.
 async fn follow_metadata(
     quorum: QuorumHandle,

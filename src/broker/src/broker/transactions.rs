@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use futures::future::join_all;
 use quorate_macros::boxed;
 use quorate_metadata::{Tenant, TransactionChange, TransactionResult};
 use quorate_record::ProducerState;
@@ -11,7 +12,7 @@ use tokio::time::timeout;
 
 use super::Broker;
 use crate::calls::{FetchError, PartitionTransaction};
-use crate::replicas::mailbox::{Inspection, Mail};
+use crate::replicas::mailbox::{Inspection, Mail, Mailbox};
 
 /// The maximum number of open transactions that a node lists.
 const MAX_LISTED: usize = 10_000;
@@ -28,15 +29,16 @@ impl Broker {
         self.inner.transaction_changes.propose(change, tenant).await
     }
 
-    /// Sends a query to the replica loop. Returns `None` if the loop is blocked or has stopped.
+    /// Sends a query to a replica loop. Returns `None` if the loop is blocked or has stopped.
     async fn inspect<T>(
         &self,
+        mailbox: &Mailbox,
         build: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
     ) -> Option<T> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let inspection = build(reply_tx);
         let request = async {
-            self.inner.mailbox.send(Mail::Inspect(inspection)).await;
+            mailbox.send(Mail::Inspect(inspection)).await;
             reply_rx.await.ok()?
         };
         timeout(self.inner.session_timeout, request).await.ok()?
@@ -46,7 +48,13 @@ impl Broker {
     /// broker is blocked or has stopped.
     #[boxed]
     pub async fn open_transactions(&self) -> Option<Vec<PartitionTransaction>> {
-        let mut transactions = self.inspect(Inspection::OpenTransactions).await?;
+        let mailboxes = self.inner.mailboxes.all().iter();
+        let queries = mailboxes.map(|mailbox| self.inspect(mailbox, Inspection::OpenTransactions));
+        let mut transactions = Vec::new();
+        for reply in join_all(queries).await {
+            transactions.extend(reply?);
+        }
+
         transactions.sort_by_key(|transaction| Reverse(transaction.age));
         transactions.truncate(MAX_LISTED);
         Some(transactions)
@@ -61,8 +69,11 @@ impl Broker {
         &self,
         partition: TopicPartition,
     ) -> Result<Vec<ProducerState>, FetchError> {
-        self.inspect(|reply_tx| Inspection::Producers(partition, reply_tx))
-            .await
-            .ok_or(FetchError::NotLeader)
+        let mailbox = self.inner.mailboxes.of(&partition);
+        self.inspect(mailbox, |reply_tx| {
+            Inspection::Producers(partition, reply_tx)
+        })
+        .await
+        .ok_or(FetchError::NotLeader)
     }
 }

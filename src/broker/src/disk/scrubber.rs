@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 
 use crate::fetch::REPAIR_CHECK;
 use crate::replicas::hosted::{HostedReplica, HostedReplicas};
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::{Mail, Mailboxes};
 
 /// How often to check whether the next round is due. One long sleep would miss jumps of the wall clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ pub(crate) struct Scrubber {
     pub(crate) config: ScrubConfig,
     pub(crate) hosted: HostedReplicas,
     pub(crate) directory: Arc<DataDirectory>,
-    pub(crate) mailbox: Mailbox,
+    pub(crate) mailboxes: Mailboxes,
     pub(crate) cancel: CancellationToken,
 }
 
@@ -107,7 +107,8 @@ impl Scrubber {
             info!(partition = %id, why = damage.why, "a closed segment is damaged");
 
             if hosted.try_claim_damage_report() {
-                self.mailbox
+                self.mailboxes
+                    .of(&id)
                     .notify(Mail::event(id, Event::Unreadable(damage)));
             }
 

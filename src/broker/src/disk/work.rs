@@ -1,4 +1,4 @@
-//! Runs the replica loop's disk work on other threads, so that the loop never waits for a disk (S1). This includes reads
+//! Runs the replica loops' disk work on other threads, so that no loop ever waits for a disk (S1). This includes reads
 //! for followers, compaction, repairs, and the host's [`DiskJob`]s.
 
 use std::future::ready;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use metrics::counter;
 use quorate_log::{CompactionTicket, DataDirectory, LogError, OffsetMap, RepairTicket};
 use quorate_replication::{DiskJob, DiskJobDone, Event, ReadTicket};
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Lanes, NodeId, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -20,7 +20,7 @@ use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::compaction_turns::{CompactionOwner, CompactionTurns};
 use crate::disk::repairs::Repairer;
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::{Mail, Mailbox, Mailboxes};
 use crate::streams::read_budget::ReadShare;
 
 /// Threads for work that changes logs.
@@ -81,11 +81,15 @@ fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> 
     })
 }
 
-/// Runs disk work on blocking threads, with a concurrency limit for each kind of work.
+/// Runs disk work on blocking threads, with a concurrency limit for each kind of work that all loops share.
 pub(crate) struct DiskWork {
     runtime: Handle,
-    mailbox: Mailbox,
+    mailboxes: Mailboxes,
     writers: Arc<Semaphore>,
+    /// Opening or deleting thousands of logs takes seconds. The jobs of all loops take turns, and leave the `writers` to
+    /// replicas that are in use.
+    opens: Arc<Semaphore>,
+    deletions: Arc<Semaphore>,
     readers: Arc<Semaphore>,
     compactors: Arc<Semaphore>,
     compaction_turns: CompactionTurns,
@@ -96,11 +100,13 @@ pub(crate) struct DiskWork {
 }
 
 impl DiskWork {
-    pub(crate) fn new(mailbox: Mailbox, repairer: Repairer) -> Self {
+    pub(crate) fn new(mailboxes: Mailboxes, repairer: Repairer) -> Self {
         Self {
             runtime: repairer.runtime.clone(),
-            mailbox,
+            mailboxes,
             writers: Arc::new(Semaphore::new(WRITERS)),
+            opens: Arc::new(Semaphore::new(1)),
+            deletions: Arc::new(Semaphore::new(1)),
             readers: Arc::new(Semaphore::new(READERS)),
             compactors: Arc::new(Semaphore::new(COMPACTORS)),
             compaction_turns: CompactionTurns::default(),
@@ -110,15 +116,16 @@ impl DiskWork {
         }
     }
 
-    /// Runs `work` once `ready` has completed and a thread is free, then sends its result to the replica loop.
+    /// Runs `work` once `ready` has completed and a thread is free, then sends its result to `mailbox`.
     fn run<T: Send + 'static>(
         &self,
+        mailbox: &Mailbox,
         limit: &Arc<Semaphore>,
         ready: impl Future<Output = T> + Send + 'static,
         work: impl FnOnce(T) -> Mail + Send + 'static,
     ) {
         let threads = Arc::clone(limit);
-        let mailbox = self.mailbox.clone();
+        let mailbox = mailbox.clone();
         self.runtime.spawn(async move {
             let value = ready.await;
             let _thread = threads.acquire_owned().await;
@@ -134,15 +141,22 @@ impl DiskWork {
         });
     }
 
-    /// Runs a job that changes logs.
+    /// Runs a job that changes the logs of the loop that has these lanes.
     pub(crate) fn write(
         &self,
+        lanes: Lanes,
         job: DiskJob<Disk>,
         directory: Arc<DataDirectory>,
         clock: Clock,
         contact: ControllerContact,
     ) {
-        self.run(&self.writers, ready(()), move |()| {
+        let mailbox = self.mailboxes.of_loop(lanes);
+        let limit = match job {
+            DiskJob::Open(..) => &self.opens,
+            DiskJob::Delete(..) => &self.deletions,
+            DiskJob::Step(..) | DiskJob::ClearDamageMarks(_) => &self.writers,
+        };
+        self.run(mailbox, limit, ready(()), move |()| {
             let done = job.run(directory.state(), contact.clocks(clock.now()));
             if matches!(done, DiskJobDone::Deleted(_)) {
                 directory.on_deleted();
@@ -158,8 +172,12 @@ impl DiskWork {
         ticket: ReadTicket<Disk>,
         share: impl Future<Output = ReadShare> + Send + 'static,
     ) {
-        self.run(&self.readers, share, move |share| {
-            let done = ticket.run(|bytes| share.charge(bytes));
+        let mailbox = self.mailboxes.of(&partition);
+        self.run(mailbox, &self.readers, share, move |share| {
+            let done = ticket.run(|bytes| {
+                counter!("quorate_replication_read_bytes_total").increment(bytes as u64);
+                share.charge(bytes)
+            });
             Mail::event(partition, Event::Read(done))
         });
     }
@@ -175,7 +193,8 @@ impl DiskWork {
         let compactors = Arc::clone(&self.compactors);
         let turn = self.compaction_turns.clone().wait(owner);
 
-        self.run(&self.compactors, turn, move |_turn| {
+        let mailbox = self.mailboxes.of(&partition);
+        self.run(mailbox, &self.compactors, turn, move |_turn| {
             let pause_after = |work: Duration| {
                 let passes = COMPACTORS - compactors.available_permits();
                 pause(pause_time(work, passes), &has_stopped);
@@ -214,7 +233,8 @@ impl DiskWork {
     ) {
         let repairer = self.repairer.clone();
         let has_stopped = Arc::clone(&self.has_stopped);
-        self.run(&self.repairs, ready(()), move |()| {
+        let mailbox = self.mailboxes.of(&partition);
+        self.run(mailbox, &self.repairs, ready(()), move |()| {
             let log = ticket.log();
             let result = repairer.run(partition, ticket, &sources, &has_stopped);
             Mail::event(partition, Event::Repaired { log, result })

@@ -534,6 +534,7 @@ mod tests {
             shared_settings: mine.shared_settings.clone(),
             disk: quorate_metadata::DiskState::HasSpace,
             recovered_logs: 0,
+            replica_loops: Default::default(),
         };
         let replaced =
             |epoch, random| replaced_by(&mine, BrokerEpoch::new(5), &registered(epoch, random));

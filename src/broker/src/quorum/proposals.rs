@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_metadata::{AlterPartition, Command, Outcome};
+use quorate_metadata::{AlterPartition, Command, MetadataImage, Outcome};
 use quorate_quorum::{ProposeError, QuorumHandle};
 use quorate_replication::{ProposalId, ProposalResult};
 use quorate_types::TopicPartition;
+use quorate_types::words::node_list;
 use tokio::runtime::Handle;
+use tracing::info;
 
 use crate::quorum::accumulator::{Accumulator, Size};
 use crate::replicas::mailbox::{EndedProposals, Mail, Mailbox};
@@ -68,6 +70,34 @@ fn results_of(
     results
 }
 
+/// Logs one line for a batch, which can have thousands of changes. It describes the first one.
+fn log_changes(image: &MetadataImage, changes: &[IsrChange]) {
+    let Some((partition, _, change)) = changes.first() else {
+        return;
+    };
+
+    let old_isr = image.partition(partition).map(|old| node_list(&old.isr));
+    let new_isr: Vec<_> = change.isr.iter().map(|(node, _)| *node).collect();
+    info!(
+        partition = %image.partition_name(partition), epoch = %change.leader_epoch, from = %old_isr.unwrap_or_default(),
+        to = %node_list(&new_isr), fsync_established = change.fsync_established, other_partitions = changes.len() - 1, "proposing a new ISR"
+    );
+}
+
+/// Logs one line if changes of a batch were refused. It describes the first one.
+fn log_refusals(image: &MetadataImage, results: &[(TopicPartition, ProposalId, ProposalResult)]) {
+    let mut refusals = results
+        .iter()
+        .filter_map(|(partition, _, result)| match result {
+            ProposalResult::Refused(code) => Some((partition, code)),
+            ProposalResult::Applied | ProposalResult::Unknown => None,
+        });
+    if let Some((partition, code)) = refusals.next() {
+        let other_partitions = refusals.count();
+        info!(partition = %image.partition_name(partition), %code, other_partitions, "the ISR proposal was refused");
+    }
+}
+
 impl Proposals {
     pub(crate) fn new(quorum: QuorumHandle, runtime: Handle, mailbox: Mailbox) -> Self {
         Self {
@@ -115,12 +145,14 @@ impl Proposals {
             let quorum = self.quorum.clone();
             let mailbox = self.mailbox.clone();
             self.runtime.spawn(async move {
+                log_changes(&quorum.image(), &batch);
                 let changes = batch.iter().map(|(_, _, change)| change.clone());
                 let command = Command::AlterPartitions {
                     changes: changes.collect(),
                 };
                 let outcomes = quorum.propose(vec![command], TIMEOUT).await;
                 let results = results_of(batch, outcomes);
+                log_refusals(&quorum.image(), &results);
                 mailbox.notify(Mail::ProposalsEnded(EndedProposals {
                     results,
                     is_isr_batch: true,

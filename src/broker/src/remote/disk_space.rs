@@ -13,7 +13,7 @@ use quorate_types::{Offset, Timestamp, TopicPartition};
 
 use crate::remote::leaders::RemoteLeaders;
 use crate::replicas::hosted::HostedReplicas;
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::{Mail, Mailboxes};
 
 /// The interval between checks. It leaves time for the previous deletions to free their space.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ pub(crate) async fn free_uploaded_space(
     quorum: QuorumHandle,
     directory: Arc<DataDirectory>,
     hosted: HostedReplicas,
-    mailbox: Mailbox,
+    mailboxes: Mailboxes,
     leaders: Arc<RemoteLeaders>,
 ) {
     let mut ticks = aligned_interval(INTERVAL);
@@ -126,7 +126,7 @@ pub(crate) async fn free_uploaded_space(
         for segment in uploaded_segments(&image, &hosted) {
             let before = segment.end;
             let mail = Mail::event(segment.partition, Event::DeleteUploaded { before });
-            mailbox.send(mail).await;
+            mailboxes.of(&segment.partition).send(mail).await;
 
             excess = excess.saturating_sub(segment.size);
             if excess == 0 {

@@ -28,7 +28,7 @@ use crate::clock::{Clock, ControllerContact};
 use crate::remote::changes::RemoteChanges;
 use crate::remote::node_store::NodeStore;
 use crate::replicas::hosted::{HostedReplicas, NewLeader, Watch};
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::{Mail, Mailboxes};
 
 /// The shortest time between two steps that a change of the replica causes.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub(crate) struct RemoteParts {
     pub(crate) quorum: QuorumHandle,
     pub(crate) changes: Arc<RemoteChanges>,
     pub(crate) hosted: HostedReplicas,
-    pub(crate) mailbox: Mailbox,
+    pub(crate) mailboxes: Mailboxes,
     pub(crate) clock: Clock,
     pub(crate) contact: ControllerContact,
     pub(crate) session_timeout: Duration,
@@ -398,7 +398,8 @@ impl RemoteHost for LeaderHost<'_> {
             let partition = self.leader.partition;
             self.shared
                 .parts
-                .mailbox
+                .mailboxes
+                .of(&partition)
                 .notify(Mail::event(partition, Event::Unreadable(damage)));
         }
         Err(RemoteError::Log(error.to_string()))

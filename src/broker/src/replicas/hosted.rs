@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use quorate_balance::ReplicaLoad;
@@ -76,6 +76,8 @@ pub(crate) struct HostedReplica {
     written_bytes: AtomicU64,
     read_bytes: AtomicU64,
     topic_traffic: Arc<TopicTraffic>,
+    /// See [`HostedReplicas::count_led`].
+    node_leaderships: Arc<AtomicU32>,
 }
 
 impl HostedReplica {
@@ -123,6 +125,11 @@ impl HostedReplica {
         let old = std::mem::replace(&mut *self.state.write(), state);
         if old != state {
             self.wake_watchers();
+        }
+        if old.leading.is_none() && state.leading.is_some() {
+            self.node_leaderships.fetch_add(1, Ordering::Relaxed);
+        } else if old.leading.is_some() && state.leading.is_none() {
+            self.node_leaderships.fetch_sub(1, Ordering::Relaxed);
         }
 
         let epoch = state.remote_leader_epoch()?;
@@ -243,6 +250,7 @@ impl Drop for Watch {
 #[derive(Clone, Default)]
 pub(crate) struct HostedReplicas {
     partitions: Arc<RwLock<BTreeMap<TopicPartition, Arc<HostedReplica>>>>,
+    leaderships: Arc<AtomicU32>,
 }
 
 impl HostedReplicas {
@@ -284,6 +292,7 @@ impl HostedReplicas {
             written_bytes: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             topic_traffic,
+            node_leaderships: Arc::clone(&self.leaderships),
         });
         partitions.insert(id, Arc::clone(&hosted));
         hosted
@@ -334,10 +343,43 @@ impl HostedReplicas {
 
     /// The number of partitions that this node leads.
     pub(crate) fn count_led(&self) -> u32 {
-        let partitions = self.partitions.read();
-        let leaders = partitions
-            .values()
-            .filter(|hosted| hosted.state().leading.is_some());
-        u32::try_from(leaders.count()).unwrap_or(u32::MAX)
+        self.leaderships.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use quorate_log::{DataDirectory, Delays, LogOptions, PartitionLog, RecoveryContext};
+    use quorate_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_leadership_counts_once_until_it_ends_or_the_replica_is_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
+        let cx = RecoveryContext::default();
+        let (log, _) = PartitionLog::open(directory.dir(), "p", LogOptions::default(), cx).unwrap();
+        let replicas = HostedReplicas::default();
+        let [first, second] = [0, 1].map(|number| {
+            let id = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::new(number));
+            replicas.insert(id, log.reader())
+        });
+        let leading = |epoch| ReadView {
+            leading: Some((LeaderEpoch::new(epoch), Offset::ZERO)),
+            ..ReadView::default()
+        };
+
+        first.publish(leading(1));
+        first.publish(leading(2));
+        second.publish(leading(1));
+        assert_eq!(replicas.count_led(), 2);
+
+        first.publish(ReadView::default());
+        first.retire();
+        assert_eq!(replicas.count_led(), 1);
+        second.retire();
+        assert_eq!(replicas.count_led(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The replica loop's mailbox, its limits, and the messages that it carries.
+//! The mailboxes of the replica loops, their limits, and the messages that they carry.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -8,17 +8,17 @@ use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
 use quorate_record::ProducerState;
 use quorate_replication::{
-    DiskJobDone, Event, LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult,
-    StreamId, ToFollower, ToLeader,
+    DiskJobDone, Event, LeaderLink, LeaderMessage, ProduceError, Produced, ProposalId,
+    ProposalResult, StreamId, ToFollower, ToLeader,
 };
-use quorate_types::{BrokerEpoch, NodeId, TopicPartition};
+use quorate_types::{BrokerEpoch, Lanes, LoopCount, NodeId, TopicPartition};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Disk;
 use crate::calls::{PartitionTransaction, ProduceCall};
 use crate::streams::follower_queue::FollowerQueue;
 
-/// The maximum number of requests and stream messages that wait for the replica loop.
+/// The maximum number of requests and stream messages that wait for one replica loop.
 const CAPACITY: usize = 4_096;
 
 /// The maximum number of requests and stream messages per *turn* (one iteration of the replica loop).
@@ -27,7 +27,7 @@ const MAIL_PER_TURN: usize = 512;
 /// The maximum bytes of batches per turn, unless one batch is larger. Longer turns would delay completed flushes.
 const BYTES_PER_TURN: usize = 1 << 20;
 
-/// Distinguishes successive streams to one leader.
+/// Distinguishes the successive streams of one [`LeaderLink`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LinkId(pub(crate) u64);
 
@@ -47,7 +47,7 @@ pub(crate) enum Inspection {
     Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
 }
 
-/// A message to the replica loop.
+/// A message to a replica loop.
 pub(crate) enum Mail {
     Image(Arc<MetadataImage>),
     /// This process is registered as a broker, at this epoch.
@@ -78,17 +78,17 @@ pub(crate) enum Mail {
         stream: StreamId,
     },
     LeaderStreamOpened {
-        leader: NodeId,
-        link: LinkId,
+        link: LeaderLink,
+        id: LinkId,
         outgoing: mpsc::Sender<ToLeader>,
     },
     LeaderStreamClosed {
-        leader: NodeId,
-        link: LinkId,
+        link: LeaderLink,
+        id: LinkId,
     },
     FromLeader {
-        from: NodeId,
-        link: LinkId,
+        link: LeaderLink,
+        id: LinkId,
         message: ToFollower,
     },
     /// An infrequent event for one replica. It is boxed, because it would otherwise make all mail larger.
@@ -122,7 +122,7 @@ impl Mail {
     }
 }
 
-/// The two channels into the replica loop. Senders of requests and stream messages wait while their queue is full. Senders
+/// The two channels into a replica loop. Senders of requests and stream messages wait while their queue is full. Senders
 /// of notices never wait, because a busy replica loop must not block them. Notices are bounded nonetheless: there is at
 /// most one flush, one proposal and one damage report per partition, and one close per stream.
 #[derive(Debug, Clone)]
@@ -168,10 +168,8 @@ pub(crate) fn mailbox() -> (Mailbox, Inbox) {
 }
 
 impl Mailbox {
-    /// The number of waiting requests and stream messages, and their limit.
-    pub(crate) fn usage(&self) -> (usize, usize) {
-        let limit = self.requests.max_capacity();
-        (limit - self.requests.capacity(), limit)
+    fn waiting_requests(&self) -> usize {
+        CAPACITY - self.requests.capacity()
     }
 
     /// Waits while the queue is full. `false` if the replica loop has stopped.
@@ -182,5 +180,62 @@ impl Mailbox {
     /// Never waits. The notice is lost if the replica loop has stopped.
     pub(crate) fn notify(&self, mail: Mail) {
         let _stopped = self.notices.send(mail);
+    }
+}
+
+/// The mailboxes of all replica loops. All mail about a partition goes to one of them, so it stays in order.
+#[derive(Debug, Clone)]
+pub(crate) struct Mailboxes {
+    count: LoopCount,
+    by_index: Arc<[Mailbox]>,
+}
+
+impl Mailboxes {
+    /// Also returns the inboxes, in the order of [`LoopCount::loops`].
+    pub(crate) fn new(count: LoopCount) -> (Self, Vec<Inbox>) {
+        let (mailboxes, inboxes): (Vec<_>, _) = count.loops().map(|_| mailbox()).unzip();
+        let by_index = mailboxes.into();
+        (Self { count, by_index }, inboxes)
+    }
+
+    pub(crate) fn count(&self) -> LoopCount {
+        self.count
+    }
+
+    pub(crate) fn all(&self) -> &[Mailbox] {
+        &self.by_index
+    }
+
+    /// The mailbox of the loop that has these lanes.
+    pub(crate) fn of_loop(&self, lanes: Lanes) -> &Mailbox {
+        &self.by_index[lanes.index()]
+    }
+
+    /// The mailbox of the loop that owns a partition.
+    pub(crate) fn of(&self, partition: &TopicPartition) -> &Mailbox {
+        self.of_loop(self.count.loop_of(partition))
+    }
+
+    /// The number of waiting requests and stream messages in the fullest mailbox, and their limit.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        let waiting = self.by_index.iter().map(Mailbox::waiting_requests);
+        (waiting.max().unwrap_or(0), CAPACITY)
+    }
+
+    /// Passes the results of a group commit to the loops that own their partitions.
+    pub(crate) fn notify_flushed(&self, flushes: Vec<(TopicPartition, FlushDone)>) {
+        if let [mailbox] = self.all() {
+            return mailbox.notify(Mail::Flushed(flushes));
+        }
+
+        let mut groups: Vec<_> = self.count.loops().map(|_| Vec::new()).collect();
+        for (partition, flush) in flushes {
+            groups[self.count.loop_of(&partition).index()].push((partition, flush));
+        }
+        for (mailbox, group) in self.by_index.iter().zip(groups) {
+            if !group.is_empty() {
+                mailbox.notify(Mail::Flushed(group));
+            }
+        }
     }
 }

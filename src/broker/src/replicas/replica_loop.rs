@@ -1,31 +1,30 @@
-//! The replica loop: the one thread that owns every hosted replica and its log.
+//! A replica loop: the thread that owns the replicas of some lanes, and their logs (R24).
 //!
 //! In each *turn*, the loop takes a limited number of messages from its mailbox and passes them to its [`ReplicaHost`],
 //! which makes all decisions. [`BrokerShell`] carries them out. The loop must never wait for a disk (S1). Between turns,
-//! its thread also drives the replication streams (S25).
+//! its thread also drives their replication streams (S25).
 
+use std::io;
 use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::counter;
-use quorate_config::TopicSettings;
-use quorate_metadata::DamagedReplica;
 use quorate_replication::{
-    Event, HostOptions, Input, LeaderMessage, NodeCounters, Produce, ProduceError, Recovery,
-    ReplicaHost, RequestId, Shell, ToFollower,
+    Event, HostOptions, Input, LeaderMessage, Produce, ProduceError, RecoveredLog, ReplicaHost,
+    RequestId, Shell, ToFollower,
 };
-use quorate_types::TopicPartition;
+use quorate_types::{Lanes, TopicPartition};
+use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use crate::Disk;
 use crate::calls::ProduceCall;
-use crate::error::BrokerError;
 use crate::replicas::hosted::HostedReplica;
 use crate::replicas::mailbox::{Inbox, Inspection, Mail};
-use crate::replicas::shell::{BrokerShell, ReplicaLoopParts, UnansweredProduce};
+use crate::replicas::shell::{BrokerShell, ReplicaLoopParts, SharedFlusher, UnansweredProduce};
 
 /// How late the timer may fire, so that it need not be reset in every turn.
 const TIMER_SLACK: Duration = Duration::from_micros(500);
@@ -33,46 +32,43 @@ const TIMER_SLACK: Duration = Duration::from_micros(500);
 /// How often the replica loop records progress while it waits for other threads during shutdown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct ReplicaLoop {
+pub(super) struct ReplicaLoop {
     host: ReplicaHost<Disk, Arc<HostedReplica>>,
     shell: BrokerShell,
     next_request: u64,
 }
 
 impl ReplicaLoop {
-    /// Opens every partition in the data directory. Also returns the damaged replicas, for the registration (R9).
-    pub(crate) fn recover(
+    /// Creates the loop for `lanes`, with their recovered logs.
+    pub(super) fn new(
         parts: ReplicaLoopParts,
-    ) -> Result<(Self, Vec<DamagedReplica>), BrokerError> {
+        lanes: Lanes,
+        flusher: SharedFlusher,
+        logs: impl Iterator<Item = (TopicPartition, RecoveredLog<Disk>)>,
+    ) -> io::Result<Self> {
         let mut host = ReplicaHost::new(
             parts.me,
+            lanes,
             parts.timing,
             HostOptions::default(),
-            NodeCounters::new(1),
+            Arc::clone(&parts.counters),
             parts.clock.now(),
         );
-        let mut shell = BrokerShell::start(parts)?;
+        let mut shell = BrokerShell::start(parts, lanes, flusher)?;
 
-        let directory = shell.parts.directory.state();
-        let progress = &shell.parts.progress;
-        let partitions = directory.partitions()?;
-        progress.begin_recovery(partitions.len());
-        let options = shell.log_options(&TopicSettings::default());
-        let recovery = Recovery::run(directory, partitions, options, || progress.on_log_opened())?;
-
-        for (partition, log) in recovery.logs {
+        for (partition, log) in logs {
             host.add_recovered(&mut shell, partition, log);
         }
-        let replica_loop = Self {
+        Ok(Self {
             host,
             shell,
             next_request: 0,
-        };
-        Ok((replica_loop, recovery.damaged))
+        })
     }
 
     /// Runs until [`Mail::Stop`] arrives or every mailbox is dropped.
-    pub(crate) async fn run(mut self, mut inbox: Inbox) {
+    pub(super) async fn run(mut self, mut inbox: Inbox) {
+        self.shell.progress.set_runtime(Handle::current());
         let mut mail = Vec::new();
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -120,7 +116,7 @@ impl ReplicaLoop {
     }
 
     fn record_progress(&self) {
-        let progress = &self.shell.parts.progress;
+        let progress = &self.shell.progress;
         progress.record();
         progress.set_disk_wait(self.host.disk_wait_since());
     }
@@ -177,28 +173,20 @@ impl ReplicaLoop {
             Mail::FollowerStreamWritable { stream } => {
                 self.handle(Input::FollowerStreamWritable(stream));
             }
-            Mail::LeaderStreamOpened {
-                leader,
-                link,
-                outgoing,
-            } => {
-                if self.shell.parts.links.on_opened(leader, link, outgoing) {
-                    self.handle(Input::LeaderStreamOpened(leader));
+            Mail::LeaderStreamOpened { link, id, outgoing } => {
+                if self.shell.links.on_opened(link, id, outgoing) {
+                    self.handle(Input::LeaderStreamOpened(link));
                 }
             }
-            Mail::LeaderStreamClosed { leader, link } => {
-                if self.shell.parts.links.on_closed(leader, link) {
-                    self.handle(Input::LeaderStreamClosed(leader));
+            Mail::LeaderStreamClosed { link, id } => {
+                if self.shell.links.on_closed(link, id) {
+                    self.handle(Input::LeaderStreamClosed(link));
                 }
             }
-            Mail::FromLeader {
-                from,
-                link,
-                message,
-            } => {
-                if self.shell.parts.links.is_current(from, link) {
+            Mail::FromLeader { link, id, message } => {
+                if self.shell.links.is_current(link, id) {
                     self.count_moved_bytes(&message);
-                    self.handle(Input::FromLeader { from, message });
+                    self.handle(Input::FromLeader { link, message });
                 }
             }
             Mail::Event(partition, event) => self.on_event(partition, *event),
@@ -207,7 +195,10 @@ impl ReplicaLoop {
                     self.handle(Input::Event(partition, Event::Flushed(flush)));
                 }
             }
-            Mail::DiskJobDone(done) => self.handle(Input::DiskJobDone(done)),
+            Mail::DiskJobDone(done) => {
+                self.shell.parts.progress.on_disk_job_done();
+                self.handle(Input::DiskJobDone(done));
+            }
             // Fail as if the replica loop had done the work itself.
             Mail::Panicked(panic) => resume_unwind(panic),
             Mail::ProposalsEnded(proposals) => {
@@ -279,7 +270,7 @@ impl ReplicaLoop {
 
     /// Closes every log, and returns whether all closed without an error. `batch` is the remaining mail of the turn.
     async fn stop(mut self, batch: impl Iterator<Item = Mail>, inbox: &mut Inbox) -> bool {
-        self.shell.disk_work.stop_compaction();
+        self.shell.parts.disk_work.stop_compaction();
         self.host.begin_stop();
         batch.for_each(|mail| self.on_mail(mail));
         while self.host.has_disk_jobs() {
@@ -299,14 +290,29 @@ impl ReplicaLoop {
             let _gone = produce.reply_tx.send(Err(ProduceError::LeadershipLost));
         }
 
-        self.shell.flusher.finish();
         self.shell.saver.finish();
+        // A log may be closed only with the result of its last flush, and the flusher runs until every loop is here.
+        if let Some(flusher) = self.shell.flusher.take() {
+            let stopped = flusher.release();
+            while timeout(PROGRESS_INTERVAL, stopped.cancelled())
+                .await
+                .is_err()
+            {
+                self.record_progress();
+            }
+        }
         while let Ok(notice) = inbox.notices.try_recv() {
             self.on_mail(notice);
         }
 
         let dir = self.shell.parts.directory.dir();
-        let progress = self.shell.parts.progress.clone();
-        self.host.close(&mut self.shell, &dir, || progress.record())
+        let progress = Arc::clone(&self.shell.progress);
+        let closing = Arc::clone(&self.shell.parts.closing);
+        progress.suspend();
+        let _turn = closing.lock();
+        progress.record();
+        let is_clean = self.host.close(&mut self.shell, &dir, || progress.record());
+        progress.suspend();
+        is_clean
     }
 }

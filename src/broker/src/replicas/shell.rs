@@ -1,4 +1,4 @@
-//! Carries out the outputs of the replica loop's [`ReplicaHost`](quorate_replication::ReplicaHost) with real clocks,
+//! Carries out the outputs of a replica loop's [`ReplicaHost`](quorate_replication::ReplicaHost) with real clocks,
 //! streams and threads. It must decide nothing about replicas, because the simulator does not run it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,46 +7,53 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::histogram;
+use parking_lot::Mutex;
 use quorate_log::{DataDirectory, Flusher, OsDir, PartitionLog, Saver, SlowDir, TailBudget};
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    Clocks, Event, Output, ProduceError, Produced, RequestId, Shell, StreamId, Timing, ToFollower,
+    Clocks, Event, LeaderLink, NodeCounters, Output, ProduceError, Produced, RequestId, Shell,
+    StreamId, Timing, ToFollower,
 };
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Lanes, NodeId, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::compaction_turns::CompactionOwner;
 use crate::disk::flush_times::FlushTimes;
-use crate::disk::repairs::Repairer;
 use crate::disk::work::DiskWork;
 use crate::groups::expiries::Expiries;
 use crate::metrics::ProduceMetrics;
-use crate::progress::Progress;
+use crate::progress::{LoopProgress, Progress};
 use crate::quorum::proposals::Proposals;
 use crate::quorum::transaction_changes::TransactionChanges;
 use crate::replicas::hosted::{HostedReplica, HostedReplicas, NewLeader};
-use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::replicas::mailbox::Mailboxes;
 use crate::streams::follower_queue::FollowerQueue;
-use crate::streams::leader_links::{LeaderLinks, SendResult};
+use crate::streams::leader_links::{LeaderLinks, LinkParts, SendResult};
 use crate::totals::TotalCounters;
 
-/// The parts of the broker that the replica loop uses.
+/// The parts of the broker that all replica loops share.
+#[derive(Clone)]
 pub(crate) struct ReplicaLoopParts {
     pub(crate) me: NodeId,
     pub(crate) timing: Timing,
     pub(crate) directory: Arc<DataDirectory>,
     pub(crate) hosted: HostedReplicas,
     pub(crate) tails: Arc<TailBudget>,
-    pub(crate) links: LeaderLinks,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) disk_work: Arc<DiskWork>,
+    /// Loops close their logs one after the other, because only one thread at a time can sync the whole file system (S72).
+    pub(crate) closing: Arc<Mutex<()>>,
+    pub(crate) links: LinkParts,
     pub(crate) quorum: QuorumHandle,
     pub(crate) runtime: Handle,
-    pub(crate) mailbox: Mailbox,
+    pub(crate) mailboxes: Mailboxes,
     pub(crate) clock: Clock,
     pub(crate) contact: ControllerContact,
     pub(crate) progress: Progress,
@@ -69,44 +76,68 @@ pub(super) struct UnansweredProduce {
     pub(super) _permit: SharedPermit,
 }
 
+/// A loop's handle to the node's flush threads.
+#[derive(Clone)]
+pub(super) struct SharedFlusher {
+    flusher: Flusher<SlowDir<OsDir>>,
+    stopped: CancellationToken,
+}
+
+impl SharedFlusher {
+    pub(super) fn start(parts: &ReplicaLoopParts) -> io::Result<Self> {
+        let clock = parts.clock;
+        let mailboxes = parts.mailboxes.clone();
+        let flush_times = Arc::clone(&parts.flush_times);
+        let stopped = CancellationToken::new();
+        let stop_guard = stopped.clone().drop_guard();
+
+        let flusher = Flusher::start(parts.directory.dir(), move |flushes, duration| {
+            let _owned_by_the_threads = &stop_guard;
+            flush_times.add(clock.now(), duration);
+            mailboxes.notify_flushed(flushes);
+        })?;
+        Ok(Self { flusher, stopped })
+    }
+
+    /// Gives up this handle, which blocks on the disk if it is the last one. The returned token is cancelled when all
+    /// handles are gone, and the results of all flushes are in the mailboxes.
+    pub(super) fn release(self) -> CancellationToken {
+        drop(self.flusher);
+        self.stopped
+    }
+}
+
 /// The threads, queues and channels of a replica loop.
 pub(super) struct BrokerShell {
     pub(super) parts: ReplicaLoopParts,
-    pub(super) flusher: Flusher<SlowDir<OsDir>>,
+    lanes: Lanes,
+    pub(super) progress: Arc<LoopProgress>,
+    /// `None` after the last turn.
+    pub(super) flusher: Option<SharedFlusher>,
     pub(super) saver: Saver<Disk>,
-    pub(super) disk_work: DiskWork,
     pub(super) proposals: Proposals,
+    pub(super) links: LeaderLinks,
     pub(super) followers: BTreeMap<StreamId, FollowerQueue>,
-    broken_links: BTreeSet<NodeId>,
+    broken_links: BTreeSet<LeaderLink>,
     pub(super) unanswered: BTreeMap<RequestId, UnansweredProduce>,
     pub(super) metrics: ProduceMetrics,
 }
 
 impl BrokerShell {
-    /// Starts the threads that flush and save files.
-    pub(super) fn start(parts: ReplicaLoopParts) -> io::Result<Self> {
-        let mailbox = parts.mailbox.clone();
-        let flush_times = Arc::clone(&parts.flush_times);
-        let flusher = Flusher::start(parts.directory.dir(), move |flushes, duration| {
-            flush_times.add(parts.clock.now(), duration);
-            mailbox.notify(Mail::Flushed(flushes));
-        })?;
-        let repairer = Repairer {
-            me: parts.me,
-            transport: parts.links.transport(),
-            quorum: parts.quorum.clone(),
-            runtime: parts.runtime.clone(),
-        };
-
+    /// Starts the loop's thread that saves files.
+    pub(super) fn start(
+        parts: ReplicaLoopParts,
+        lanes: Lanes,
+        flusher: SharedFlusher,
+    ) -> io::Result<Self> {
+        let mailbox = parts.mailboxes.of_loop(lanes);
         Ok(Self {
-            flusher,
+            lanes,
+            progress: Arc::clone(parts.progress.of_loop(lanes)),
+            flusher: Some(flusher),
             saver: Saver::start()?,
-            disk_work: DiskWork::new(parts.mailbox.clone(), repairer),
-            proposals: Proposals::new(
-                parts.quorum.clone(),
-                parts.runtime.clone(),
-                parts.mailbox.clone(),
-            ),
+            proposals: Proposals::new(parts.quorum.clone(), parts.runtime.clone(), mailbox.clone()),
+            links: LeaderLinks::new(parts.links.clone(), mailbox.clone()),
             followers: BTreeMap::new(),
             broken_links: BTreeSet::new(),
             unanswered: BTreeMap::new(),
@@ -140,13 +171,13 @@ impl BrokerShell {
 
 impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
     fn perform(&mut self, output: Output<'_, Disk, Arc<HostedReplica>>) {
-        let parts = &mut self.parts;
+        let parts = &self.parts;
         match output {
             Output::ToFollower(stream, message) => self.send_to_follower(stream, message),
-            Output::ToLeader(leader, message, image) => {
-                let endpoint = image.broker(leader).map(|broker| &broker.internal);
-                if parts.links.send(leader, endpoint, message) == SendResult::Broken {
-                    self.broken_links.insert(leader);
+            Output::ToLeader(link, message, image) => {
+                let endpoint = image.broker(link.leader).map(|broker| &broker.internal);
+                if self.links.send(link, endpoint, message) == SendResult::Broken {
+                    self.broken_links.insert(link);
                 }
             }
             Output::Propose(partition, id, command) => {
@@ -154,26 +185,39 @@ impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
             }
             Output::ProposeAndForget(command) => self.proposals.propose_and_forget(command),
             Output::AbortTransaction(key) => parts.transaction_changes.abort(key),
-            Output::Flush(partition, ticket) => self.flusher.add(partition, ticket),
-            Output::SubmitFlushes => self.flusher.submit(),
+            Output::Flush(partition, ticket) => {
+                if let Some(shared) = &mut self.flusher {
+                    shared.flusher.add(partition, ticket);
+                }
+            }
+            Output::SubmitFlushes => {
+                if let Some(shared) = &mut self.flusher {
+                    shared.flusher.submit();
+                }
+            }
             Output::Read(partition, ticket) => {
                 if let Some(queue) = self.followers.get(&ticket.stream) {
                     let share = queue.share_for_read(ticket.max, ticket.kind, ticket.is_paced);
-                    self.disk_work.read(partition, ticket, share);
+                    parts.disk_work.read(partition, ticket, share);
                 }
             }
             Output::FileWork(work) => self.saver.submit(work),
             Output::Compact(partition, ticket, image) => {
                 let owner = CompactionOwner::of(image, partition.topic_id);
-                self.disk_work.compact(partition, owner, ticket);
+                parts.disk_work.compact(partition, owner, ticket);
             }
             Output::Repair(partition, ticket, sources) => {
-                self.disk_work.repair(partition, ticket, sources);
+                parts.disk_work.repair(partition, ticket, sources);
             }
             Output::DiskJob(job) => {
                 let directory = Arc::clone(&parts.directory);
-                self.disk_work
-                    .write(job, directory, parts.clock, parts.contact.clone());
+                parts.disk_work.write(
+                    self.lanes,
+                    job,
+                    directory,
+                    parts.clock,
+                    parts.contact.clone(),
+                );
             }
             Output::Publish {
                 published: hosted,
@@ -238,7 +282,7 @@ impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
         })
     }
 
-    fn take_broken_links(&mut self) -> BTreeSet<NodeId> {
+    fn take_broken_links(&mut self) -> BTreeSet<LeaderLink> {
         std::mem::take(&mut self.broken_links)
     }
 
@@ -247,7 +291,7 @@ impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
     }
 
     fn before_step(&mut self, hosted: &Arc<HostedReplica>, event: Option<&Event>, now: Duration) {
-        self.parts.progress.record_at(now);
+        self.progress.record_at(now);
         // Counted here and not on arrival, when the replica may be absent.
         if let Some(Event::Produce(produce)) = event {
             hosted.count_written(produce.batch.size());

@@ -1,15 +1,17 @@
-//! The leader's queue of messages to one follower, bounded in bytes.
+//! The leader's queue of messages on one stream to a follower, bounded in bytes.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use quorate_replication::{LeaderMessage, ReadKind, ToFollower};
-use quorate_types::NodeId;
+use quorate_types::{Lanes, NodeId};
 use tokio::sync::mpsc;
 
 use crate::streams::read_budget::{ReadBudget, ReadShare};
 
-/// The maximum number of bytes in one queue, which is the memory that one slow follower can cost.
+/// The maximum number of bytes in the queues to one follower node, which are divided equally among its streams.
 const QUEUE_BYTES: usize = 16 << 20;
 
 /// The maximum number of unacknowledged bytes read from disk for one follower node (S9). Catch-up traffic shares the stream
@@ -31,8 +33,9 @@ const MIN_KEEP_UP_RESERVATION: usize = 1 << 20;
 const MESSAGE_OVERHEAD: usize = 64;
 
 /// The fill level of the queue, shared by both ends.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct QueueLevel {
+    limit: usize,
     bytes: AtomicUsize,
     /// Whether the replica loop found the queue full and is waiting to be notified of free space.
     replica_loop_waits: AtomicBool,
@@ -44,10 +47,37 @@ pub(crate) struct FollowerQueue {
     pub(crate) follower: NodeId,
     pub(crate) sender: mpsc::UnboundedSender<ToFollower>,
     pub(crate) level: Arc<QueueLevel>,
+    budgets: Arc<FollowerBudgets>,
+}
+
+/// The read budgets that all streams of one follower node share (S9).
+#[derive(Debug)]
+pub(crate) struct FollowerBudgets {
     reads: ReadBudgets,
     /// For replicas that are being moved to the follower. They throttle (*pace*) themselves by delaying their
     /// acknowledgments. With shared budgets, that would also slow down replicas that are catching up after an outage (OPS-9).
     paced_reads: ReadBudgets,
+}
+
+/// The budgets of each follower node that has a stream.
+#[derive(Default)]
+pub(crate) struct BudgetsByFollower(Mutex<BTreeMap<NodeId, Weak<FollowerBudgets>>>);
+
+impl BudgetsByFollower {
+    pub(crate) fn of(&self, follower: NodeId) -> Arc<FollowerBudgets> {
+        let mut followers = self.0.lock();
+        if let Some(budgets) = followers.get(&follower).and_then(Weak::upgrade) {
+            return budgets;
+        }
+
+        let budgets = Arc::new(FollowerBudgets {
+            reads: ReadBudgets::new(READ_BYTES),
+            paced_reads: ReadBudgets::new(PACED_READ_BYTES),
+        });
+        followers.retain(|_, budgets| budgets.strong_count() > 0);
+        followers.insert(follower, Arc::downgrade(&budgets));
+        budgets
+    }
 }
 
 /// A budget for each [`ReadKind`].
@@ -75,12 +105,21 @@ fn cost(message: &ToFollower) -> usize {
 }
 
 impl QueueLevel {
+    /// Creates the level of an empty queue for a stream with these lanes.
+    pub(crate) fn new(lanes: Lanes) -> Self {
+        Self {
+            limit: QUEUE_BYTES / lanes.count().get(),
+            bytes: AtomicUsize::new(0),
+            replica_loop_waits: AtomicBool::new(false),
+        }
+    }
+
     /// Subtracts a message that has left the queue. Returns `true` if the replica loop must be notified, because it is
     /// waiting for space and half of the queue is now free.
     pub(crate) fn on_sent(&self, message: &ToFollower) -> bool {
         let bytes = cost(message);
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        let is_half_free = before - bytes < QUEUE_BYTES / 2;
+        let is_half_free = before - bytes < self.limit / 2;
         is_half_free && self.replica_loop_waits.swap(false, Ordering::AcqRel)
     }
 }
@@ -90,19 +129,22 @@ impl FollowerQueue {
         follower: NodeId,
         sender: mpsc::UnboundedSender<ToFollower>,
         level: Arc<QueueLevel>,
+        budgets: Arc<FollowerBudgets>,
     ) -> Self {
         Self {
             follower,
             sender,
             level,
-            reads: ReadBudgets::new(READ_BYTES),
-            paced_reads: ReadBudgets::new(PACED_READ_BYTES),
+            budgets,
         }
     }
 
     /// The bytes that may still be queued. If there are none, the replica loop is notified when half of the queue is free.
     pub(crate) fn free_bytes(&self) -> usize {
-        let free = QUEUE_BYTES.saturating_sub(self.level.bytes.load(Ordering::Acquire));
+        let free = self
+            .level
+            .limit
+            .saturating_sub(self.level.bytes.load(Ordering::Acquire));
         if free == 0 {
             self.level.replica_loop_waits.store(true, Ordering::Release);
         }
@@ -117,9 +159,9 @@ impl FollowerQueue {
         is_paced: bool,
     ) -> impl Future<Output = ReadShare> + use<> {
         let budgets = if is_paced {
-            &self.paced_reads
+            &self.budgets.paced_reads
         } else {
-            &self.reads
+            &self.budgets.reads
         };
         let (budget, bytes) = match kind {
             ReadKind::KeepUp => (&budgets.keep_up, bytes.max(MIN_KEEP_UP_RESERVATION)),
@@ -128,9 +170,46 @@ impl FollowerQueue {
         Arc::clone(budget).reserve(bytes)
     }
 
-    /// Queues a message. `false` if the stream has ended or the queue holds twice its limit.
+    /// Queues a message. `false` if the stream has ended or the queue is far above its limit. That margin does not shrink
+    /// with the stream's share, because all reads that the follower's budgets allow may end on one stream.
     pub(crate) fn send(&self, message: ToFollower) -> bool {
         let queued_bytes = self.level.bytes.fetch_add(cost(&message), Ordering::AcqRel);
-        queued_bytes < 2 * QUEUE_BYTES && self.sender.send(message).is_ok()
+        queued_bytes < self.level.limit + QUEUE_BYTES && self.sender.send(message).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use quorate_types::LoopCount;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_streams_of_a_follower_share_its_queue_and_its_read_budget() {
+        let budgets = BudgetsByFollower::default();
+        let queue = |follower, lanes| {
+            let follower = NodeId::new(follower);
+            let level = Arc::new(QueueLevel::new(lanes));
+            FollowerQueue::new(
+                follower,
+                mpsc::unbounded_channel().0,
+                level,
+                budgets.of(follower),
+            )
+        };
+        let start_read = |queue: &FollowerQueue| {
+            let share = queue.share_for_read(READ_BYTES, ReadKind::CatchUp, false);
+            share.now_or_never()
+        };
+
+        let streams = LoopCount::try_from(4).unwrap().loops();
+        let queues: Vec<_> = streams.map(|lanes| queue(1, lanes)).collect();
+        let free_bytes: usize = queues.iter().map(FollowerQueue::free_bytes).sum();
+        assert_eq!(free_bytes, QUEUE_BYTES);
+
+        let _share = start_read(&queues[0]).unwrap();
+        assert!(start_read(&queues[1]).is_none());
+        assert!(start_read(&queue(2, Lanes::ALL)).is_some());
     }
 }

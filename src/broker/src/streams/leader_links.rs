@@ -1,13 +1,13 @@
-//! The streams to the leaders of the partitions that this node follows, one per leader node. A stream is opened when a
-//! follower first sends a message, and reopened by the next message after it ends; the followers' own backoff limits how
-//! often that happens. The streams' tasks run on the replica loop's thread (S25).
+//! The streams to the leaders of the partitions that a replica loop follows, one per [`LeaderLink`]. A stream is opened
+//! when a follower first sends a message, and reopened by the next message after it ends; the followers' own backoff
+//! limits how often that happens. The streams' tasks run on the loop's thread (S25).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::StreamExt;
-use quorate_replication::ToLeader;
-use quorate_types::{Endpoint, NodeId};
+use quorate_replication::{LeaderLink, ToLeader};
+use quorate_types::Endpoint;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span};
@@ -17,7 +17,7 @@ use crate::streams::lost_leaders::LostLeaders;
 use crate::transport::ReplicationTransport;
 
 /// One stream to a leader, from the attempt to open it until it ends.
-struct Link {
+struct Connection {
     id: LinkId,
     /// `None` while connecting.
     outgoing: Option<mpsc::Sender<ToLeader>>,
@@ -25,13 +25,19 @@ struct Link {
     _cancel: tokio_util::sync::DropGuard,
 }
 
-pub(crate) struct LeaderLinks {
-    transport: Arc<dyn ReplicationTransport>,
-    mailbox: Mailbox,
+/// What the streams of all loops share.
+#[derive(Clone)]
+pub(crate) struct LinkParts {
+    pub(crate) transport: Arc<dyn ReplicationTransport>,
     /// Leaders whose stream has broken.
     pub(crate) lost: LostLeaders,
-    cancel: CancellationToken,
-    links: BTreeMap<NodeId, Link>,
+    pub(crate) cancel: CancellationToken,
+}
+
+pub(crate) struct LeaderLinks {
+    parts: LinkParts,
+    mailbox: Mailbox,
+    links: BTreeMap<LeaderLink, Connection>,
     next: u64,
 }
 
@@ -46,46 +52,36 @@ pub(crate) enum SendResult {
 }
 
 impl LeaderLinks {
-    pub(crate) fn new(
-        transport: Arc<dyn ReplicationTransport>,
-        mailbox: Mailbox,
-        cancel: CancellationToken,
-    ) -> Self {
+    pub(crate) fn new(parts: LinkParts, mailbox: Mailbox) -> Self {
         Self {
-            transport,
+            parts,
             mailbox,
-            lost: LostLeaders::default(),
-            cancel,
             links: BTreeMap::new(),
             next: 0,
         }
     }
 
-    pub(crate) fn transport(&self) -> Arc<dyn ReplicationTransport> {
-        Arc::clone(&self.transport)
-    }
-
     pub(crate) fn send(
         &mut self,
-        leader: NodeId,
+        link: LeaderLink,
         endpoint: Option<&Endpoint>,
         message: ToLeader,
     ) -> SendResult {
-        match self.links.get(&leader) {
-            Some(Link {
+        match self.links.get(&link) {
+            Some(Connection {
                 outgoing: Some(outgoing),
                 ..
             }) => match outgoing.try_send(message) {
                 Ok(()) => SendResult::Queued,
                 Err(_full_or_closed) => {
-                    self.links.remove(&leader);
+                    self.links.remove(&link);
                     SendResult::Broken
                 }
             },
-            Some(Link { outgoing: None, .. }) => SendResult::Opening,
+            Some(Connection { outgoing: None, .. }) => SendResult::Opening,
             None => match endpoint {
                 Some(address) => {
-                    self.open(leader, address.clone());
+                    self.open(link, address.clone());
                     SendResult::Opening
                 }
                 None => SendResult::Broken,
@@ -93,25 +89,23 @@ impl LeaderLinks {
         }
     }
 
-    fn open(&mut self, leader: NodeId, endpoint: Endpoint) {
+    fn open(&mut self, link: LeaderLink, endpoint: Endpoint) {
         self.next += 1;
         let id = LinkId(self.next);
-        let cancel = self.cancel.child_token();
-        let task = run_link(
-            id,
-            leader,
-            endpoint,
-            Arc::clone(&self.transport),
-            self.mailbox.clone(),
-            self.lost.clone(),
-            cancel.clone(),
-        );
+        let cancel = self.parts.cancel.child_token();
+        let parts = LinkParts {
+            cancel: cancel.clone(),
+            ..self.parts.clone()
+        };
+        let task = run_link(link, id, endpoint, parts, self.mailbox.clone());
 
         // The task always reports its own end. The guard below stops it when the link is dropped.
-        tokio::spawn(task.instrument(info_span!("leader-link", %leader)));
+        tokio::spawn(
+            task.instrument(info_span!("leader-link", leader = %link.leader, lanes = %link.lanes)),
+        );
         self.links.insert(
-            leader,
-            Link {
+            link,
+            Connection {
                 id,
                 outgoing: None,
                 _cancel: cancel.drop_guard(),
@@ -122,13 +116,13 @@ impl LeaderLinks {
     /// Starts using a stream that has opened. Returns `false` if a newer link has replaced it.
     pub(crate) fn on_opened(
         &mut self,
-        leader: NodeId,
+        link: LeaderLink,
         id: LinkId,
         outgoing: mpsc::Sender<ToLeader>,
     ) -> bool {
-        match self.links.get_mut(&leader) {
-            Some(link) if link.id == id => {
-                link.outgoing = Some(outgoing);
+        match self.links.get_mut(&link) {
+            Some(connection) if connection.id == id => {
+                connection.outgoing = Some(outgoing);
                 true
             }
             _ => false,
@@ -136,52 +130,49 @@ impl LeaderLinks {
     }
 
     /// Drops a link that has ended. Returns `false` if a newer link has replaced it.
-    pub(crate) fn on_closed(&mut self, leader: NodeId, id: LinkId) -> bool {
-        let is_current = self.links.get(&leader).is_some_and(|link| link.id == id);
+    pub(crate) fn on_closed(&mut self, link: LeaderLink, id: LinkId) -> bool {
+        let is_current = self.is_current(link, id);
         if is_current {
-            self.links.remove(&leader);
+            self.links.remove(&link);
         }
         is_current
     }
 
-    pub(crate) fn is_current(&self, leader: NodeId, id: LinkId) -> bool {
-        self.links.get(&leader).is_some_and(|link| link.id == id)
+    pub(crate) fn is_current(&self, link: LeaderLink, id: LinkId) -> bool {
+        self.links
+            .get(&link)
+            .is_some_and(|connection| connection.id == id)
     }
 }
 
 async fn run_link(
+    link: LeaderLink,
     id: LinkId,
-    leader: NodeId,
     endpoint: Endpoint,
-    transport: Arc<dyn ReplicationTransport>,
+    parts: LinkParts,
     mailbox: Mailbox,
-    lost: LostLeaders,
-    cancel: CancellationToken,
 ) {
+    let leader = link.leader;
     let forward_messages = async {
-        let mut stream = transport.open(leader, &endpoint).await?;
+        let mut stream = parts.transport.open(link, &endpoint).await?;
         mailbox.notify(Mail::LeaderStreamOpened {
-            leader,
-            link: id,
+            link,
+            id,
             outgoing: stream.outgoing,
         });
 
         while let Some(message) = stream.incoming.next().await {
-            let mail = Mail::FromLeader {
-                from: leader,
-                link: id,
-                message,
-            };
+            let mail = Mail::FromLeader { link, id, message };
             if !mailbox.send(mail).await {
                 return Ok(());
             }
         }
-        lost.on_lost(leader);
+        parts.lost.on_lost(leader);
         Ok::<_, crate::transport::TransportError>(())
     };
 
-    if let Some(Err(error)) = cancel.run_until_cancelled(forward_messages).await {
+    if let Some(Err(error)) = parts.cancel.run_until_cancelled(forward_messages).await {
         debug!(%leader, %error, "could not open a replication stream to the leader");
     }
-    mailbox.notify(Mail::LeaderStreamClosed { leader, link: id });
+    mailbox.notify(Mail::LeaderStreamClosed { link, id });
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quorate_replication::{StreamId, ToFollower};
-use quorate_types::NodeId;
+use quorate_types::{Lanes, NodeId};
 use tokio::sync::mpsc;
 
 use crate::replicas::mailbox::{Mail, Mailbox};
-use crate::streams::follower_queue::{FollowerQueue, QueueLevel};
+use crate::streams::follower_queue::{FollowerBudgets, FollowerQueue, QueueLevel};
 
 /// The messages that are to be sent to a follower. Dropping it ends the stream.
 #[derive(Debug)]
@@ -22,15 +22,17 @@ pub struct MessagesToFollower {
 pub(crate) fn follower_stream(
     id: StreamId,
     follower: NodeId,
+    lanes: Lanes,
+    budgets: Arc<FollowerBudgets>,
     mailbox: Mailbox,
 ) -> (FollowerQueue, MessagesToFollower) {
-    let level = Arc::new(QueueLevel::default());
+    let level = Arc::new(QueueLevel::new(lanes));
     // The channel is bounded by other means. A replica checks the free space before it pushes batches, and every other
     // message responds to one from the follower, which had to pass through the bounded mailbox. As a last resort,
-    // `FollowerQueue::send` ends a stream whose queue holds twice the limit.
+    // `FollowerQueue::send` ends a stream whose queue is far above the limit.
     let (sender, receiver) = mpsc::unbounded_channel();
     (
-        FollowerQueue::new(follower, sender, Arc::clone(&level)),
+        FollowerQueue::new(follower, sender, Arc::clone(&level), budgets),
         MessagesToFollower {
             receiver,
             level,

@@ -6,7 +6,12 @@ use crate::{GROUP_SETTINGS, GroupDefault, KEYS, TOPIC_SETTINGS};
 const MANUAL: &str = include_str!("../../../../deploy/manual/configuration.md");
 
 /// Node settings that only tests and `quorate dev` use.
-const UNDOCUMENTED: [&str; 3] = ["test-fsync-delay-ms", "test-next-level", "dev-socket"];
+const UNDOCUMENTED: [&str; 4] = [
+    "test-append-delay-us",
+    "test-fsync-delay-ms",
+    "test-next-level",
+    "dev-socket",
+];
 
 /// Asserts that a table row begins with the setting's name and, if there is one, its default.
 fn assert_listed(name: &str, default: Option<&str>) {

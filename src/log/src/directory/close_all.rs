@@ -1,4 +1,4 @@
-//! Closes all logs of a node at shutdown.
+//! Closes all logs of a replica loop at shutdown.
 
 use std::sync::Arc;
 

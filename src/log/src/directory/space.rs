@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::fstatvfs;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_types::ByteSize;
 use tracing::warn;
 
@@ -130,6 +130,11 @@ struct State {
 }
 
 impl State {
+    fn recent_measurement(&self) -> Option<(Instant, Space)> {
+        self.measured
+            .filter(|(at, _)| at.elapsed() < MEASUREMENT_TTL)
+    }
+
     fn update(&mut self, space: Space) -> SpaceState {
         self.space = self.space.next(space, &mut self.free_since, Instant::now());
         self.space
@@ -196,14 +201,20 @@ impl DiskSpace {
     /// # Errors
     /// [`DiskFull`] if the records would use up the reserve.
     pub(crate) fn claim(&self, bytes: u64) -> Result<(), DiskFull> {
-        let measurement = self.state.lock().measured;
-        let recent = measurement.filter(|(at, _)| at.elapsed() < MEASUREMENT_TTL);
-        let Some((at, mut space)) = recent.or_else(|| Some((Instant::now(), self.measure()?)))
-        else {
-            return Ok(());
+        let mut state = self.state.lock();
+        let (at, mut space) = match state.recent_measurement() {
+            Some(recent) => recent,
+            None => {
+                let Some(space) = MutexGuard::unlocked(&mut state, || self.measure()) else {
+                    return Ok(());
+                };
+                // Another replica loop may have measured and claimed space meanwhile.
+                state
+                    .recent_measurement()
+                    .unwrap_or((Instant::now(), space))
+            }
         };
 
-        let mut state = self.state.lock();
         let is_full = state.space == SpaceState::Full && state.update(space) == SpaceState::Full;
         let result = if is_full {
             Err(space.full())
@@ -256,6 +267,26 @@ mod tests {
         space.claim(4).unwrap();
         assert!(space.claim(1).is_err());
         assert!(space.claim(u64::MAX).is_err());
+    }
+
+    #[test]
+    fn concurrent_claims_are_all_subtracted() {
+        let disk = DiskSpace::new(None);
+        let space = Space {
+            size: MIB,
+            free: MIB,
+            reserve: 0,
+        };
+        // A measurement from the future does not expire.
+        disk.state.lock().measured = Some((Instant::now() + Duration::from_secs(3_600), space));
+
+        std::thread::scope(|threads| {
+            for _ in 0..4 {
+                threads.spawn(|| (0..100_000).for_each(|_| disk.claim(1).unwrap()));
+            }
+        });
+
+        assert_eq!(disk.state.lock().measured.unwrap().1.free, MIB - 400_000);
     }
 
     #[test]

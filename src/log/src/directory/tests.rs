@@ -10,7 +10,7 @@ use quorate_types::{
 use tempfile::TempDir;
 
 use crate::test_log::{AFTER_KILL, append, flush, open, options, segment};
-use crate::{DataDirectory, Dir, OsDir, PartitionLog};
+use crate::{DataDirectory, Delays, Dir, OsDir, PartitionLog};
 
 fn partition() -> TopicPartition {
     TopicPartition::new(TopicId::from_bytes([4; 16]), PartitionId::new(2))
@@ -25,7 +25,7 @@ fn a_directory_of_an_older_build_is_refused_and_left_unchanged() {
     let path = root.path().join(crate::directory::identity::META);
     fs::write(&path, &text).unwrap();
 
-    let Err(error) = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO) else {
+    let Err(error) = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE) else {
         panic!("the directory was opened");
     };
 
@@ -41,7 +41,7 @@ fn a_directory_of_an_older_build_is_refused_and_left_unchanged() {
 fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
     let root = TempDir::new().unwrap();
     let path = root.path().join("data");
-    let open = |node| DataDirectory::open(&path, NodeId::new(node), Duration::ZERO);
+    let open = |node| DataDirectory::open(&path, NodeId::new(node), Delays::NONE);
     let first = open(1).unwrap();
     assert_eq!(first.incarnation().start, 1);
     assert!(
@@ -78,7 +78,7 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
 #[test]
 fn a_released_directory_with_a_new_id_can_be_opened_again() {
     let root = TempDir::new().unwrap();
-    let open = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+    let open = || DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
     let held = open();
     held.note_seen(RaftIndex::new(9)).unwrap();
     let new = DirectoryId::from_bytes([5; 16]);
@@ -92,7 +92,7 @@ fn a_released_directory_with_a_new_id_can_be_opened_again() {
 #[test]
 fn an_unfinished_start_leaves_the_state_unchanged() {
     let root = TempDir::new().unwrap();
-    let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+    let start = || DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
     let first = start();
     first.state().mark_logs_opened(&[]).unwrap();
     let epoch = BrokerEpoch::new(7);
@@ -129,7 +129,7 @@ fn a_damaged_state_file_is_named_and_prevents_the_start() {
     let id = partition();
     for name in ["start-count", "seen-index", "hosted"] {
         let root = TempDir::new().unwrap();
-        let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO);
+        let start = || DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE);
         let first = start().unwrap();
         first.state().note_hosted([id]).unwrap();
         drop(first);
@@ -154,7 +154,7 @@ fn a_damaged_state_file_is_named_and_prevents_the_start() {
 #[test]
 fn a_deleted_partition_is_not_listed() {
     let root = TempDir::new().unwrap();
-    let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+    let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
     let topic = TopicName::new("orders.v1-eu").unwrap();
     let id = TopicPartition::new(TopicId::from_bytes([7; 16]), PartitionId::new(3));
     let path = directory.state().partition_path(&topic, &id);
@@ -176,7 +176,7 @@ fn a_deleted_partition_is_not_listed() {
 #[test]
 fn only_deleted_partitions_are_removed_in_the_background() {
     let root = TempDir::new().unwrap();
-    let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+    let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
     let topic = TopicName::new("orders.deleted-1").unwrap();
     let id = |number| {
         let topic = TopicId::from_bytes([7; 16]);

@@ -267,23 +267,40 @@ impl DirFile for OsFile {
     }
 }
 
-/// A directory tree with slower syncs, for tests.
+/// How much longer the operations of a [`SlowDir`] take.
+#[derive(Debug, Clone, Copy)]
+pub struct Delays {
+    /// Added to every sync.
+    pub sync: Duration,
+    /// Added to every append.
+    pub append: Duration,
+}
+
+impl Delays {
+    /// Changes nothing.
+    pub const NONE: Self = Self {
+        sync: Duration::ZERO,
+        append: Duration::ZERO,
+    };
+}
+
+fn wait(delay: Duration) {
+    if !delay.is_zero() {
+        std::thread::sleep(delay);
+    }
+}
+
+/// A directory tree with slower syncs or appends, for tests.
 #[derive(Debug, Clone)]
 pub struct SlowDir<D> {
     inner: D,
-    delay: Duration,
+    delays: Delays,
 }
 
 impl<D> SlowDir<D> {
-    /// Adds `delay` to every sync. Zero changes nothing.
-    pub fn new(inner: D, delay: Duration) -> Self {
-        Self { inner, delay }
-    }
-
-    fn wait(&self) {
-        if !self.delay.is_zero() {
-            std::thread::sleep(self.delay);
-        }
+    /// Slows down the operations of `inner`.
+    pub fn new(inner: D, delays: Delays) -> Self {
+        Self { inner, delays }
     }
 }
 
@@ -293,7 +310,7 @@ impl<D: Dir> Dir for SlowDir<D> {
     fn open(&self, path: &str, mode: OpenMode) -> io::Result<Self::File> {
         Ok(SlowFile {
             inner: self.inner.open(path, mode)?,
-            delay: self.delay,
+            delays: self.delays,
         })
     }
 
@@ -302,7 +319,7 @@ impl<D: Dir> Dir for SlowDir<D> {
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        self.wait();
+        wait(self.delays.sync);
         self.inner.sync_dir(path)
     }
 
@@ -326,7 +343,7 @@ impl<D: Dir> Dir for SlowDir<D> {
         let files: Vec<_> = files.iter().map(|file| &file.inner).collect();
         let is_synced = self.inner.sync_all(&files);
         if is_synced {
-            self.wait();
+            wait(self.delays.sync);
         }
         is_synced
     }
@@ -340,11 +357,12 @@ impl<D: Dir> Dir for SlowDir<D> {
 #[derive(Debug)]
 pub struct SlowFile<F> {
     inner: F,
-    delay: Duration,
+    delays: Delays,
 }
 
 impl<F: DirFile> DirFile for SlowFile<F> {
     fn append(&self, parts: &[&[u8]]) -> io::Result<()> {
+        wait(self.delays.append);
         self.inner.append(parts)
     }
 
@@ -361,9 +379,7 @@ impl<F: DirFile> DirFile for SlowFile<F> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if !self.delay.is_zero() {
-            std::thread::sleep(self.delay);
-        }
+        wait(self.delays.sync);
         self.inner.sync_data()
     }
 

@@ -19,8 +19,8 @@ use crate::inspect::verify_directory::verify_directory;
 use crate::segment::file::SegmentFile;
 use crate::test_log::{PATH, delete_before, filled, flip, log_file, segment_bases, snapshots};
 use crate::{
-    CheckTotals, DataDirectory, Disk, Finding, Findings, LogOptions, Offline, OfflineTarget, OsDir,
-    PartitionLog, RecoveryContext, Severity, verify_partition,
+    CheckTotals, DataDirectory, Delays, Disk, Finding, Findings, LogOptions, Offline,
+    OfflineTarget, OsDir, PartitionLog, RecoveryContext, Severity, verify_partition,
 };
 
 type Log = PartitionLog<Disk>;
@@ -70,7 +70,7 @@ fn fill(log: &mut Log, ended: Ended) {
 
 /// Creates a data directory with one partition. Returns the partition's directory, relative to it.
 fn data(root: &Path, ended: Ended) -> String {
-    let directory = DataDirectory::open(root, NodeId::new(1), Duration::ZERO).unwrap();
+    let directory = DataDirectory::open(root, NodeId::new(1), Delays::NONE).unwrap();
     directory
         .set_cluster_id(ClusterId::from_bytes([3; 16]))
         .unwrap();
@@ -434,7 +434,7 @@ fn unusable_paths_are_refused_with_a_reason() {
     assert!(refused(&root.path().join("gone")).contains("does not exist"));
     assert!(refused(root.path()).contains("neither a data directory"));
     assert!(refused(&data_dir.join("meta.properties")).contains("is not a segment"));
-    let node = DataDirectory::open(&data_dir, NodeId::new(1), Duration::ZERO).unwrap();
+    let node = DataDirectory::open(&data_dir, NodeId::new(1), Delays::NONE).unwrap();
     let segment = data_dir.join(&path).join("00000000000000000000.log");
     for used in [&data_dir, &data_dir.join(&path), &segment] {
         assert!(
@@ -445,7 +445,7 @@ fn unusable_paths_are_refused_with_a_reason() {
     drop(node);
     let looked_at = Offline::open(&data_dir).unwrap();
     Offline::open(&segment).unwrap();
-    let node = DataDirectory::open(&data_dir, NodeId::new(1), Duration::ZERO);
+    let node = DataDirectory::open(&data_dir, NodeId::new(1), Delays::NONE);
     assert!(
         node.is_err(),
         "a node must not start while its directory is read"
@@ -458,7 +458,7 @@ fn a_listed_partition_without_a_directory_is_reported() {
     let root = TempDir::new().unwrap();
     let path = data(root.path(), Ended::Closed);
     let id = TopicPartition::new(TopicId::from_bytes([7; 16]), PartitionId::new(0));
-    let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+    let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
     directory.state().note_hosted([id]).unwrap();
     drop(directory);
     let said = |severity| {

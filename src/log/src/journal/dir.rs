@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_types::{Bug, is_injected};
 
 use crate::directory::space::DiskFull;
@@ -295,6 +296,13 @@ impl<D: Dir> DirFile for JournalFile<D> {
         match self.tracked() {
             Some(file) => file.append(parts),
             None => self.modify(|file| file.append(parts)),
+        }
+    }
+
+    fn append_shared(&self, parts: &[Bytes]) -> io::Result<()> {
+        match self.tracked() {
+            Some(file) => file.append_shared(parts),
+            None => self.modify(|file| file.append_shared(parts)),
         }
     }
 

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_types::{Bug, is_injected};
 
@@ -112,8 +113,8 @@ struct FileState {
     len: u64,
     /// The content below this position is on disk, either in the file or in a frame.
     durable_len: u64,
-    /// Copies of the last appends, none of which is durable, and their total size.
-    copy: Vec<Box<[u8]>>,
+    /// The bytes of the last appends, none of which is durable, and their total size.
+    copy: Vec<Bytes>,
     copy_len: usize,
     /// The length when the last direct sync began. If the copy starts here, it is complete once that sync has ended.
     syncing_len: u64,
@@ -181,7 +182,23 @@ impl<F: DirFile> TrackedFile<F> {
             .append(parts)
             .inspect_err(|_| self.on_modified())?;
 
-        let size: usize = parts.iter().map(|part| part.len()).sum();
+        let size = parts.iter().map(|part| part.len()).sum();
+        self.on_appended(size, |copy| copy.push(parts.concat().into()));
+        Ok(())
+    }
+
+    pub(super) fn append_shared(&self, parts: &[Bytes]) -> io::Result<()> {
+        self.inner
+            .append_shared(parts)
+            .inspect_err(|_| self.on_modified())?;
+
+        let size = parts.iter().map(Bytes::len).sum();
+        self.on_appended(size, |copy| copy.extend_from_slice(parts));
+        Ok(())
+    }
+
+    /// Counts appended bytes, and calls `keep` to add them to the copy if the journal may need them.
+    fn on_appended(&self, size: usize, keep: impl FnOnce(&mut Vec<Bytes>)) {
         let FileTable {
             options,
             copied_bytes,
@@ -198,11 +215,10 @@ impl<F: DirFile> TrackedFile<F> {
         if is_useful && fits {
             copied_bytes.fetch_add(size, Ordering::Relaxed);
             state.copy_len += size;
-            state.copy.push(parts.concat().into());
+            keep(&mut state.copy);
         } else {
             self.shrink_copy(&mut state, 0);
         }
-        Ok(())
     }
 
     /// Records that the content has changed other than by a successful append.

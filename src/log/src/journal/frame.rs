@@ -6,7 +6,7 @@
 //! release  1 (1) | size of the path (2) | path
 //! ```
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 
 use crate::journal::key::JournalKey;
 use crate::partition::checkpoint::crc;
@@ -102,7 +102,7 @@ impl FrameBuilder {
         self.bytes.len() == HEADER_LEN
     }
 
-    pub(super) fn add_append(&mut self, path: &str, position: u64, parts: &[Box<[u8]>]) {
+    pub(super) fn add_append(&mut self, path: &str, position: u64, parts: &[Bytes]) {
         self.begin_entry(APPEND, path);
         self.bytes.put_u64(position);
         let data_len: usize = parts.iter().map(|part| part.len()).sum();

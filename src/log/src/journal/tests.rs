@@ -14,7 +14,7 @@ use crate::journal::key::JournalKey;
 use crate::segment::file::SegmentFile;
 use crate::test_log::{AFTER_POWER_LOSS, batch};
 use crate::{
-    CheckTotals, DataDirectory, Dir, DirFile, Disk, Findings, FlushTicket, Flusher,
+    CheckTotals, DataDirectory, Delays, Dir, DirFile, Disk, Findings, FlushTicket, Flusher,
     JournalContents, LogOptions, Offline, OpenMode, OsDir, OsFile, PartitionLog, RecoveryReport,
     Severity, verify_partition,
 };
@@ -40,7 +40,7 @@ struct TestNode {
 
 impl TestNode {
     fn start(root: &TempDir) -> Self {
-        let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+        let directory = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).unwrap();
         let open = |partition| {
             let options = LogOptions::default();
             PartitionLog::open(
@@ -337,6 +337,27 @@ fn a_large_checkpoint_file_is_replaced_without_a_release() {
 }
 
 #[test]
+fn the_flusher_stops_with_its_last_handle_and_completes_the_flushes_of_all() {
+    let root = tempfile::tempdir().unwrap();
+    let mut node = TestNode::start(&root);
+    let (sender, completed) = mpsc::channel();
+    let send = move |flushes, _| sender.send(flushes).unwrap();
+    let flusher = Flusher::start(Arc::clone(&node.directory.dir()), send).unwrap();
+
+    node.append(1);
+    let handles = vec![flusher; node.logs.len()];
+    for ((number, log), mut handle) in (0..).zip(&mut node.logs).zip(handles) {
+        let id = TopicPartition::new(TOPIC, PartitionId::new(number));
+        handle.add(id, log.start_flush().unwrap());
+    }
+    assert_eq!(completed.try_iter().flatten().count(), node.logs.len());
+    assert!(matches!(
+        completed.try_recv(),
+        Err(mpsc::TryRecvError::Disconnected)
+    ));
+}
+
+#[test]
 fn the_flusher_completes_small_and_large_flushes_and_runs_a_checkpoint() {
     let root = tempfile::tempdir().unwrap();
     let mut node = TestNode::start(&root);
@@ -364,6 +385,6 @@ fn the_flusher_completes_small_and_large_flushes_and_runs_a_checkpoint() {
         assert!(start.elapsed() < Duration::from_secs(60), "no checkpoint");
         std::thread::sleep(Duration::from_millis(50));
     }
-    flusher.finish();
+    drop(flusher);
     assert!(node.journaled_paths().is_empty());
 }

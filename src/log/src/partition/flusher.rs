@@ -56,18 +56,18 @@ impl<D: Dir> FlushQueue<D> {
     }
 }
 
-/// The threads that flush all logs of a data directory. Dropping it waits for all submitted flushes.
+/// A handle to the threads that flush all logs of a data directory. Each replica loop has a clone, with a next group of
+/// its own. Dropping the last handle waits for all submitted flushes, and stops the threads.
 pub struct Flusher<D: Dir> {
-    journal_queue: Option<FlushQueue<D>>,
-    direct_queue: Option<FlushQueue<D>>,
-    shared: Arc<FlushThreads<D>>,
-    /// The threads that flush, in the order in which they exit.
-    threads: Vec<JoinHandle<()>>,
-    checkpoint_thread: Option<JoinHandle<()>>,
+    // The queues must be dropped before `threads`, which exit only when they have no senders left.
+    journal_queue: FlushQueue<D>,
+    direct_queue: FlushQueue<D>,
+    threads: Arc<RunningThreads<D>>,
 }
 
 impl<D: Dir> Flusher<D> {
-    /// Starts the threads. They call `completed` with the results and the duration of each group.
+    /// Starts the threads. They call `completed` with the results and the duration of each group, which may combine
+    /// the groups of several handles. It is dropped when they have stopped.
     ///
     /// # Errors
     /// An I/O error if a thread cannot be started.
@@ -91,7 +91,7 @@ impl<D: Dir> Flusher<D> {
         };
 
         let fallback = FlushQueue::new(direct_sender.clone());
-        let threads = vec![
+        let flush_threads = vec![
             spawn(
                 "quorate-flush",
                 Box::new(move |shared| shared.flush_to_journal(&journal_groups, fallback)),
@@ -103,11 +103,13 @@ impl<D: Dir> Flusher<D> {
         ];
         let checkpoint_thread = spawn("quorate-journal", Box::new(FlushThreads::run_checkpoints))?;
         Ok(Self {
-            journal_queue: Some(FlushQueue::new(journal_sender)),
-            direct_queue: Some(FlushQueue::new(direct_sender)),
-            shared,
-            threads,
-            checkpoint_thread: Some(checkpoint_thread),
+            journal_queue: FlushQueue::new(journal_sender),
+            direct_queue: FlushQueue::new(direct_sender),
+            threads: Arc::new(RunningThreads {
+                shared,
+                flush_threads,
+                checkpoint_thread: Some(checkpoint_thread),
+            }),
         })
     }
 
@@ -118,37 +120,51 @@ impl<D: Dir> Flusher<D> {
         } else {
             &mut self.direct_queue
         };
-        if let Some(queue) = queue {
-            queue.next.push((id, ticket));
-        }
+        queue.next.push((id, ticket));
     }
 
     /// Submits the flushes that were added since the last call.
     pub fn submit(&mut self) {
-        let queues = self.journal_queue.iter_mut().chain(&mut self.direct_queue);
-        queues.for_each(FlushQueue::submit);
+        self.journal_queue.submit();
+        self.direct_queue.submit();
     }
+}
 
-    /// Completes all flushes, then stops the threads. Flushes that are added later are ignored.
-    pub fn finish(&mut self) {
-        self.submit();
-        self.journal_queue = None;
-        self.direct_queue = None;
-        let join = |thread: JoinHandle<()>| {
-            if thread.join().is_err() {
-                error!("a flush thread panicked");
-            }
-        };
-        self.threads.drain(..).for_each(join);
-
-        self.shared.set_checkpoint_need(None);
-        self.checkpoint_thread.take().into_iter().for_each(join);
+impl<D: Dir> Clone for Flusher<D> {
+    fn clone(&self) -> Self {
+        Self {
+            journal_queue: FlushQueue::new(self.journal_queue.groups.clone()),
+            direct_queue: FlushQueue::new(self.direct_queue.groups.clone()),
+            threads: Arc::clone(&self.threads),
+        }
     }
 }
 
 impl<D: Dir> Drop for Flusher<D> {
     fn drop(&mut self) {
-        self.finish();
+        self.submit();
+    }
+}
+
+/// Joins the threads when it is dropped.
+struct RunningThreads<D: Dir> {
+    shared: Arc<FlushThreads<D>>,
+    /// In the order in which they exit.
+    flush_threads: Vec<JoinHandle<()>>,
+    checkpoint_thread: Option<JoinHandle<()>>,
+}
+
+impl<D: Dir> Drop for RunningThreads<D> {
+    fn drop(&mut self) {
+        let join = |thread: JoinHandle<()>| {
+            if thread.join().is_err() {
+                error!("a flush thread panicked");
+            }
+        };
+        self.flush_threads.drain(..).for_each(join);
+
+        self.shared.set_checkpoint_need(None);
+        self.checkpoint_thread.take().into_iter().for_each(join);
     }
 }
 

@@ -182,6 +182,17 @@ impl<D: Dir> PartitionLog<D> {
         self.shared.share_tail(budget);
     }
 
+    /// Keeps the cached batches above `from` even if they exceed the log's share of the budget, as long as the budget
+    /// itself is not exceeded. `None` ends that.
+    pub fn pin_tail(&self, from: Option<Offset>) {
+        self.shared.pin_tail(from);
+    }
+
+    /// Empties the cache of the newest batches, which leaves the log's share of the budget to other logs.
+    pub fn clear_tail(&self) {
+        self.shared.clear_tail();
+    }
+
     /// The leader epochs with their first offsets.
     pub fn epochs(&self) -> &LeaderEpochCache {
         &self.epochs
@@ -385,10 +396,12 @@ impl<D: Dir> PartitionLog<D> {
     fn write_run(&mut self, run: &[Batch], now: Timestamp) -> Result<(), LogError> {
         let segment = Arc::clone(&self.active);
         let result = match run {
-            [batch] => segment.file.append(&[batch.bytes()]),
+            [batch] => segment
+                .file
+                .append_shared(std::slice::from_ref(batch.bytes())),
             many => {
-                let parts: Vec<&[u8]> = many.iter().map(|batch| &batch.bytes()[..]).collect();
-                segment.file.append(&parts)
+                let parts: Vec<_> = many.iter().map(|batch| batch.bytes().clone()).collect();
+                segment.file.append_shared(&parts)
             }
         };
         if let Err(error) = result {

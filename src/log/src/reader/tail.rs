@@ -19,14 +19,16 @@ const BATCH_OVERHEAD: usize = 128;
 /// The number is below a power of two, so that the queue does not double for the one batch by which a push exceeds it.
 const MAX_BATCHES: usize = 4_000;
 
-/// The memory budget for the newest batches of all logs of a node. Each log gets an equal share.
+/// The memory budget for the newest batches of all logs of a node (S10).
 ///
-/// A log that filled its share when there were fewer logs may hold too much. It releases the excess at its next append,
-/// and until then the other logs get less.
+/// The logs that are being written get equal shares of three quarters of it. The rest is for pinned batches, which may
+/// exceed their log's share. A log that filled its share when there were fewer logs may hold too much. It releases the excess
+/// at its next append, and until then the other logs get less.
 #[derive(Debug)]
 pub struct TailBudget {
     limit: usize,
     used: AtomicUsize,
+    /// The number of tails that are [active](Tail::is_active).
     logs: AtomicUsize,
 }
 
@@ -50,9 +52,10 @@ impl TailBudget {
         self.limit
     }
 
-    /// The share of each log, in bytes.
-    fn share(&self) -> usize {
-        self.limit / self.logs.load(Ordering::Relaxed).max(1)
+    /// Whether a tail that takes `memory` bytes may keep a batch that is not pinned.
+    fn is_within_share(&self, memory: usize) -> bool {
+        let shared = self.limit - self.limit / 4;
+        self.used() <= shared && memory <= shared / self.logs.load(Ordering::Relaxed).max(1)
     }
 }
 
@@ -66,6 +69,11 @@ pub(crate) struct Tail {
     /// The limit of this log alone, in bytes.
     limit: usize,
     budget: Option<Arc<TailBudget>>,
+    /// The batches that end above this offset stay even if they exceed the log's share of the budget.
+    pinned_from: Option<Offset>,
+    /// Whether a batch was added since the tail was last cleared. An active tail has a share of the budget even while it is
+    /// empty, because the other logs would otherwise never make room for it.
+    is_active: bool,
 }
 
 impl Tail {
@@ -75,6 +83,8 @@ impl Tail {
             bytes: 0,
             limit,
             budget: None,
+            pinned_from: None,
+            is_active: false,
         }
     }
 
@@ -82,7 +92,9 @@ impl Tail {
     pub(crate) fn join_budget(&mut self, budget: Arc<TailBudget>) {
         self.leave_budget();
         budget.used.fetch_add(self.memory(), Ordering::Relaxed);
-        budget.logs.fetch_add(1, Ordering::Relaxed);
+        budget
+            .logs
+            .fetch_add(usize::from(self.is_active), Ordering::Relaxed);
         self.budget = Some(budget);
         self.trim();
     }
@@ -90,13 +102,27 @@ impl Tail {
     fn leave_budget(&mut self) {
         if let Some(budget) = self.budget.take() {
             budget.used.fetch_sub(self.memory(), Ordering::Relaxed);
-            budget.logs.fetch_sub(1, Ordering::Relaxed);
+            budget
+                .logs
+                .fetch_sub(usize::from(self.is_active), Ordering::Relaxed);
         }
     }
 
     /// What this tail takes from the budget, in bytes.
     fn memory(&self) -> usize {
         self.bytes + self.batches.len() * BATCH_OVERHEAD
+    }
+
+    fn set_active(&mut self, is_active: bool) {
+        if std::mem::replace(&mut self.is_active, is_active) != is_active
+            && let Some(budget) = &self.budget
+        {
+            if is_active {
+                budget.logs.fetch_add(1, Ordering::Relaxed);
+            } else {
+                budget.logs.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
     }
 
     fn count_added(&mut self, bytes: usize) {
@@ -117,17 +143,24 @@ impl Tail {
         }
     }
 
-    fn is_over_limit(&self) -> bool {
-        self.bytes > self.limit
-            || self.batches.len() > MAX_BATCHES
-            || self.budget.as_ref().is_some_and(|budget| {
-                self.memory() > budget.share() || budget.used() > budget.limit
-            })
+    fn must_drop_oldest(&self) -> bool {
+        if self.bytes > self.limit || self.batches.len() > MAX_BATCHES {
+            return true;
+        }
+        let (Some(budget), Some((_, end, _))) = (&self.budget, self.batches.front()) else {
+            return false;
+        };
+
+        if self.pinned_from.is_some_and(|from| *end > from) {
+            budget.used() > budget.limit
+        } else {
+            !budget.is_within_share(self.memory())
+        }
     }
 
     /// Drops the oldest batches until the tail is within its limits.
     fn trim(&mut self) {
-        while self.is_over_limit()
+        while self.must_drop_oldest()
             && let Some((_, _, oldest)) = self.batches.pop_front()
         {
             self.count_removed(oldest.len());
@@ -142,6 +175,7 @@ impl Tail {
             "the tail cache still holds truncated batches"
         );
 
+        self.set_active(true);
         self.count_added(batch.size());
         self.batches.push_back((
             batch.base_offset(),
@@ -149,6 +183,18 @@ impl Tail {
             batch.bytes().clone(),
         ));
         self.trim();
+    }
+
+    pub(crate) fn pin_from(&mut self, from: Option<Offset>) {
+        self.pinned_from = from;
+        self.trim();
+    }
+
+    /// Drops all batches, frees the queue that held them, and gives up the share until the next batch.
+    pub(crate) fn clear(&mut self) {
+        self.truncate_to(Offset::ZERO);
+        self.batches.shrink_to_fit();
+        self.set_active(false);
     }
 
     pub(crate) fn truncate_to(&mut self, end: Offset) {
@@ -253,34 +299,73 @@ mod tests {
         assert_eq!(cached_batches(usize::MAX), MAX_BATCHES);
     }
 
+    /// What one batch takes from the budget.
+    fn size() -> usize {
+        batch(0).size() + BATCH_OVERHEAD
+    }
+
+    fn tails_of(budget: &Arc<TailBudget>, count: usize) -> Vec<Tail> {
+        let new_tail = |_| {
+            let mut tail = Tail::new(100 * size());
+            tail.join_budget(Arc::clone(budget));
+            tail
+        };
+        (0..count).map(new_tail).collect()
+    }
+
+    fn fill(tail: &mut Tail, from: u64) {
+        (from..from + 10).for_each(|offset| tail.push(&batch(offset)));
+    }
+
     #[test]
     fn tails_stay_within_their_shared_budget() {
-        let size = batch(0).size() + BATCH_OVERHEAD;
-        let budget = TailBudget::new(4 * size);
-        let mut tails: Vec<Tail> = (0..2).map(|_| Tail::new(100 * size)).collect();
-        let fill = |tail: &mut Tail, from: u64| {
-            for offset in from..from + 10 {
-                tail.push(&batch(offset));
-            }
-        };
-        tails[0].join_budget(Arc::clone(&budget));
+        let budget = TailBudget::new(8 * size());
+        let mut tails = tails_of(&budget, 2);
         fill(&mut tails[0], 0);
-        assert_eq!(budget.used(), 4 * size, "one log alone has everything");
-        tails[1].join_budget(Arc::clone(&budget));
+        assert_eq!(budget.used(), 6 * size(), "one log alone has everything");
+
         fill(&mut tails[1], 0);
         assert_eq!(tails[1].memory(), 0, "the first still holds it all");
-        assert_eq!(
-            tails[1].read(Offset::new(9), Offset::new(10), 1),
-            None,
-            "from the disk, then"
-        );
+        assert_eq!(tails[1].read(Offset::new(9), Offset::new(10), 1), None);
+
         fill(&mut tails[0], 10);
         fill(&mut tails[1], 10);
-        assert_eq!(tails[0].memory(), 2 * size);
-        assert_eq!(tails[1].memory(), 2 * size);
+        assert_eq!(tails[0].memory(), 3 * size());
+        assert_eq!(tails[1].memory(), 3 * size());
+
         tails[1].truncate_to(Offset::new(19));
-        assert_eq!(budget.used(), 3 * size);
+        assert_eq!(budget.used(), 5 * size());
         drop(tails);
         assert_eq!(budget.used(), 0);
+        assert_eq!(budget.logs.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn idle_logs_take_no_share() {
+        let budget = TailBudget::new(8 * size());
+        let mut tails = tails_of(&budget, 10_000);
+        tails[1].push(&batch(0));
+        fill(&mut tails[0], 0);
+        assert_eq!(tails[0].memory(), 3 * size());
+
+        tails[1].clear();
+        fill(&mut tails[0], 10);
+        assert_eq!(tails[0].memory(), 6 * size());
+    }
+
+    #[test]
+    fn pinned_batches_exceed_the_share_but_not_the_budget() {
+        let budget = TailBudget::new(8 * size());
+        let mut tails = tails_of(&budget, 7);
+        tails.iter_mut().for_each(|tail| tail.push(&batch(0)));
+        let leader = &mut tails[6];
+        assert_eq!(leader.memory(), 0, "the others have filled the shares");
+
+        leader.pin_from(Some(Offset::new(1)));
+        fill(leader, 1);
+        assert_eq!(leader.memory(), 2 * size());
+
+        leader.pin_from(Some(Offset::new(10)));
+        assert_eq!(leader.memory(), size());
     }
 }

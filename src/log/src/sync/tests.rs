@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::fs::OpenMode;
-use crate::fs::os::{OsDir, SlowDir};
+use crate::fs::os::{Delays, OsDir, SlowDir};
 use crate::test_dir::TestDir;
 
 /// One request for each log. The directory of the second log is missing, so only `syncfs` succeeds for it.
@@ -75,7 +75,11 @@ fn a_slow_syncfs_delays_no_flush_and_is_avoided_afterward() {
 #[test]
 fn a_slow_disk_is_noticed() {
     let root = tempfile::tempdir().unwrap();
-    let dir = SlowDir::new(OsDir::new(root.path()), SLOW_SYNC);
+    let delays = Delays {
+        sync: SLOW_SYNC,
+        ..Delays::NONE
+    };
+    let dir = SlowDir::new(OsDir::new(root.path()), delays);
     let mut syncer = Syncer::new(Arc::new(dir));
     failures(&mut syncer, 2);
     assert!(syncer.is_slow);

@@ -176,6 +176,7 @@ impl PendingImage<'_> {
             disk: initial_disk_state(previous.as_ref(), register),
             mark: previous.map(|broker| broker.mark).unwrap_or_default(),
             recovered_logs: register.recovered_logs,
+            replica_loops: register.replica_loops,
         };
 
         self.image.brokers.insert(node, broker);

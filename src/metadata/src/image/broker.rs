@@ -4,7 +4,9 @@ mod settings;
 
 use std::collections::BTreeMap;
 
-use quorate_types::{BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
+use quorate_types::{
+    BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, LoopCount, NodeId, RaftIndex,
+};
 use serde::{Deserialize, Serialize};
 
 /// Whether a broker may take on roles: leading partitions, being in an ISR, and coordinating groups.
@@ -108,6 +110,9 @@ pub struct Broker {
     /// The number of logs that were in the broker's `logs/recovered/` when it started (OPS-34).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub recovered_logs: u64,
+    /// The number of the process's replica loops (R24).
+    #[serde(default, skip_serializing_if = "LoopCount::is_one")]
+    pub replica_loops: LoopCount,
 }
 
 pub(crate) fn is_zero(number: &u64) -> bool {

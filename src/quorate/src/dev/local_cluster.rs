@@ -26,12 +26,17 @@ pub struct LocalClusterOptions {
     pub directory: PathBuf,
     /// Additional arguments of `quorate server`, passed to every node. They may include `--controllers`.
     pub server_arguments: Vec<String>,
+    /// For tests: the nodes get 1, 2 and 4 replica loops, and each gets another number whenever it starts again. This
+    /// does not apply if the arguments contain `--replica-loops`.
+    pub varies_replica_loops: bool,
 }
 
 /// A running cluster of child processes.
 pub struct LocalCluster {
     options: LocalClusterOptions,
     nodes: BTreeMap<NodeId, LocalNode>,
+    /// How often each node has been started.
+    starts: BTreeMap<NodeId, u32>,
 }
 
 impl LocalCluster {
@@ -47,7 +52,11 @@ impl LocalCluster {
             .map(|plan| (plan.node, LocalNode::new(plan.clone())))
             .collect();
 
-        let mut cluster = Self { options, nodes };
+        let mut cluster = Self {
+            options,
+            nodes,
+            starts: BTreeMap::new(),
+        };
         for node in cluster.node_ids() {
             cluster.start_node(node)?;
         }
@@ -121,6 +130,15 @@ impl LocalCluster {
     ) -> io::Result<()> {
         let mut arguments = self.arguments(node)?;
         arguments.extend(extra_arguments.iter().copied().map(str::to_owned));
+
+        let starts = self.starts.entry(node).or_default();
+        let flag = "--replica-loops".to_owned();
+        if self.options.varies_replica_loops && !arguments.contains(&flag) {
+            let loops = 1 << ((node.get() + *starts) % 3);
+            arguments.extend([flag, loops.to_string()]);
+        }
+        *starts += 1;
+
         let directory = self.options.directory.clone();
         self.node_mut(node)?.start(binary, &arguments, &directory)
     }
@@ -283,6 +301,7 @@ mod tests {
             nodes: NodePlan::on_free_ports(2).unwrap(),
             directory: directory.path().to_owned(),
             server_arguments: Vec::new(),
+            varies_replica_loops: false,
         };
         loop {
             match LocalCluster::start(options.clone()) {

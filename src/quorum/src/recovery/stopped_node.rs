@@ -5,10 +5,9 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use quorate_auth::Secret;
-use quorate_log::{DataDirectory, StoppedDirectory};
+use quorate_log::{DataDirectory, Delays, StoppedDirectory};
 use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, Recovery, Restore};
 use quorate_types::{ClusterId, Endpoint, NodeId, RaftIndex, Timestamp};
@@ -347,7 +346,7 @@ impl StoppedNode {
 /// Gives an empty data directory its identity, and locks it.
 fn create_directory(config: &RecoveryConfig) -> Result<StoppedDirectory, RecoverError> {
     let root = &config.data_dir;
-    drop(DataDirectory::open(root, config.node, Duration::ZERO)?);
+    drop(DataDirectory::open(root, config.node, Delays::NONE)?);
     // The metadata contains the users' keys (SEC-29). As when a node starts, a failure is ignored, because the
     // directory may be a volume that belongs to another user.
     let _ = fs::set_permissions(root, Permissions::from_mode(0o700));

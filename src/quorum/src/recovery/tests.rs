@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::testing::blank_ent;
 use quorate_auth::{Principal, Secret, SecurityChange};
-use quorate_log::{DataDirectory, StoppedDirectory};
+use quorate_log::{DataDirectory, Delays, StoppedDirectory};
 use quorate_metadata::{Command, Envelope, MetadataImage, Origin};
 use quorate_types::{ClusterId, Incarnation, NodeId, Timestamp};
 use tempfile::TempDir;
@@ -25,7 +24,7 @@ const LAST_INDEX: u64 = 9;
 /// A data directory with the entries up to [`LAST_INDEX`], of which only the first two are known to be committed.
 fn old_node() -> TempDir {
     let data = TempDir::new().unwrap();
-    let directory = DataDirectory::open(data.path(), NODE, Duration::ZERO).unwrap();
+    let directory = DataDirectory::open(data.path(), NODE, Delays::NONE).unwrap();
     directory.set_cluster_id(OLD_CLUSTER).unwrap();
     let me = RaftId {
         node: NODE,

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use quorate_types::{NodeId, PartitionId, SubscriptionId, TopicId, TopicPartition};
+use quorate_types::{Lanes, NodeId, PartitionId, SubscriptionId, TopicId, TopicPartition};
 
 use crate::beats::Beats;
-use crate::{Peer, StreamId};
+use crate::{LeaderLink, Peer, StreamId};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const STREAM: StreamId = StreamId(7);
 const TO_FOLLOWER: Peer = Peer::Follower(STREAM);
-const LEADER: NodeId = NodeId::new(1);
+const LEADER: LeaderLink = LeaderLink {
+    leader: NodeId::new(1),
+    lanes: Lanes::ALL,
+};
 const TO_LEADER: Peer = Peer::Leader(LEADER);
 
 fn partition(number: u32) -> TopicPartition {

@@ -39,7 +39,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         partition: TopicPartition,
         event: Event,
     ) {
-        let Some(slot) = self.slots.remove(&partition) else {
+        let Some(slot) = self.remove_slot(partition) else {
             return;
         };
 
@@ -142,7 +142,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
 
         self.insert_slot(partition, replica, published);
         // Its deadline may have passed in the meantime. It is scheduled again when the replica settles.
-        self.unsettled.insert(partition);
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.is_unsettled = true;
+            self.unsettled.push_back(partition);
+        }
         for action in actions {
             self.carry_out(shell, partition, action);
         }
@@ -165,12 +168,17 @@ impl<D: Dir, P> ReplicaHost<D, P> {
             replica,
             published,
             known_changes: self.deferred.change_count(),
+            is_unsettled: false,
+            is_unpublished: true,
+            deadline: None,
         };
-        let previous = self.slots.insert(id, slot);
-        assert!(
-            previous.is_none(),
-            "{id} would have two replicas that write to one log"
-        );
-        self.unpublished.insert(id);
+        self.slots.insert(id, slot);
+        self.unpublished.push(id);
+    }
+
+    pub(super) fn remove_slot(&mut self, id: TopicPartition) -> Option<Slot<D, P>> {
+        let slot = self.slots.remove(&id)?;
+        self.deadlines.cancel(id, slot.deadline);
+        Some(slot)
     }
 }

@@ -20,7 +20,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         let busy = deferred.prune_and_list_busy(now);
         let closed = match change {
             StreamChange::FollowerClosed(stream) => Some(Peer::Follower(stream)),
-            StreamChange::LeaderClosed(leader) => Some(Peer::Leader(leader)),
+            StreamChange::LeaderClosed(link) => Some(Peer::Leader(link)),
             StreamChange::LeaderOpened(_) => None,
         };
         match closed {
@@ -81,7 +81,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 .changes
                 .iter()
                 .skip((known_changes - deferred.dropped_changes) as usize)
-                .filter(|change| change.concerns(slot.replica.leader()));
+                .filter(|change| change.concerns(slot.replica.leader_link()));
             events.extend(changes.map(|change| change.event()));
         }
 
@@ -109,8 +109,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 Some((last, count)) => (Excluded(last), count),
                 None => (Unbounded, deferred.change_count()),
             };
-            let next = self.slots.range((after, Unbounded)).take(limit);
-            partitions.extend(next.map(|(id, _)| *id));
+            partitions.extend(self.slots.partitions_from(after).take(limit));
             deferred.sweep = partitions.last().map(|last| (*last, count_at_start));
             if partitions.is_empty() {
                 // The sweep is complete, so every replica has received the changes from before its start.

@@ -1,25 +1,33 @@
 //! The times at which replicas need a tick.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_types::TopicPartition;
 
-/// At most one deadline for each replica, as a time of the node's clock.
+/// At most one deadline for each replica, as a time of the node's clock. The replica's slot remembers it.
 #[derive(Default)]
 pub(super) struct Deadlines {
-    by_partition: BTreeMap<TopicPartition, Duration>,
     by_time: BTreeSet<(Duration, TopicPartition)>,
 }
 
 impl Deadlines {
-    /// Sets the deadline of a replica, unless it already has an earlier one.
-    pub(super) fn schedule(&mut self, partition: TopicPartition, at: Duration) {
-        let deadline = self.by_partition.entry(partition).or_insert(Duration::MAX);
-        if at < *deadline {
-            self.by_time.remove(&(*deadline, partition));
+    /// Moves the `deadline` of a replica to `at`, unless it is earlier already.
+    pub(super) fn schedule(
+        &mut self,
+        partition: TopicPartition,
+        deadline: &mut Option<Duration>,
+        at: Duration,
+    ) {
+        if deadline.is_none_or(|deadline| at < deadline) {
+            self.cancel(partition, deadline.replace(at));
             self.by_time.insert((at, partition));
-            *deadline = at;
+        }
+    }
+
+    pub(super) fn cancel(&mut self, partition: TopicPartition, deadline: Option<Duration>) {
+        if let Some(at) = deadline {
+            self.by_time.remove(&(at, partition));
         }
     }
 
@@ -28,14 +36,13 @@ impl Deadlines {
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Removes the deadlines that have passed, and returns their partitions.
+    /// Removes the deadlines that have passed, and returns their partitions. The caller must clear them in the slots.
     pub(super) fn take_due(&mut self, now: Duration) -> BTreeSet<TopicPartition> {
         let mut due = BTreeSet::new();
         while let Some(&(at, partition)) = self.by_time.first()
             && at <= now
         {
             self.by_time.pop_first();
-            self.by_partition.remove(&partition);
             due.insert(partition);
         }
         due
@@ -55,9 +62,10 @@ mod tests {
         let mut deadlines = Deadlines::default();
 
         for now in (0..100).map(Duration::from_secs) {
-            deadlines.schedule(partition, now + hour);
-            deadlines.schedule(partition, now);
-            deadlines.schedule(partition, now + 2 * hour);
+            let mut deadline = None;
+            deadlines.schedule(partition, &mut deadline, now + hour);
+            deadlines.schedule(partition, &mut deadline, now);
+            deadlines.schedule(partition, &mut deadline, now + 2 * hour);
             assert_eq!(deadlines.take_due(now), [partition].into());
         }
         assert_eq!(deadlines.next_at(), None);

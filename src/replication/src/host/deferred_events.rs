@@ -4,12 +4,12 @@
 //! in order for this, a few per turn, which is called a *sweep*. On a node with many replicas, the ticks of idle ones
 //! are deferred too.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
-use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
+use quorate_types::{Bug, TopicPartition, is_injected};
 
-use crate::events::{Event, StreamId};
+use crate::events::{Event, LeaderLink, StreamId};
 use crate::host::options::DeferralOptions;
 use crate::messages::LeaderMessage;
 
@@ -17,24 +17,24 @@ use crate::messages::LeaderMessage;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamChange {
     FollowerClosed(StreamId),
-    LeaderOpened(NodeId),
-    LeaderClosed(NodeId),
+    LeaderOpened(LeaderLink),
+    LeaderClosed(LeaderLink),
 }
 
 impl StreamChange {
     pub(super) fn event(self) -> Event {
         match self {
             Self::FollowerClosed(stream) => Event::FollowerStreamClosed { stream },
-            Self::LeaderOpened(leader) => Event::LeaderStreamOpened { leader },
-            Self::LeaderClosed(leader) => Event::LeaderStreamClosed { leader },
+            Self::LeaderOpened(link) => Event::LeaderStreamOpened { link },
+            Self::LeaderClosed(link) => Event::LeaderStreamClosed { link },
         }
     }
 
-    /// Whether the change concerns a replica that follows the leader `followed`, or that follows no one.
-    pub(super) fn concerns(self, followed: Option<NodeId>) -> bool {
+    /// Whether the change concerns a replica that follows a leader on the stream `followed`, or that follows no one.
+    pub(super) fn concerns(self, followed: Option<LeaderLink>) -> bool {
         match self {
             Self::FollowerClosed(_) => true,
-            Self::LeaderOpened(leader) | Self::LeaderClosed(leader) => followed == Some(leader),
+            Self::LeaderOpened(link) | Self::LeaderClosed(link) => followed == Some(link),
         }
     }
 }
@@ -43,7 +43,7 @@ impl StreamChange {
 pub(super) struct DeferredEvents {
     options: DeferralOptions,
     /// When each busy replica last received records.
-    pub(super) written_at: BTreeMap<TopicPartition, Duration>,
+    pub(super) written_at: HashMap<TopicPartition, Duration>,
     /// The stream changes since the start of the last completed sweep over all replicas.
     pub(super) changes: VecDeque<StreamChange>,
     /// The number of earlier changes, which were dropped from `changes` because every replica has received them.
@@ -85,7 +85,7 @@ impl DeferredEvents {
     pub(super) fn new(options: DeferralOptions) -> Self {
         Self {
             options,
-            written_at: BTreeMap::new(),
+            written_at: HashMap::new(),
             changes: VecDeque::new(),
             dropped_changes: 0,
             sweep: None,
@@ -119,7 +119,7 @@ impl DeferredEvents {
         [sweep, views, ticks].into_iter().flatten().min()
     }
 
-    /// Delays the sweep for a closed stream. `replicas` is the number of replicas on this node, or `None` if no replica
+    /// Delays the sweep for a closed stream. `replicas` is the number of replicas in this loop, or `None` if no replica
     /// used the stream, as after a failed attempt to connect. No failover follows then, so ticks continue.
     pub(super) fn delay_after_close(&mut self, replicas: Option<usize>, now: Duration) {
         self.sweep_due_at =
@@ -174,11 +174,13 @@ impl DeferredEvents {
         partitions
     }
 
-    /// Forgets the replicas that have become idle, and returns the busy ones.
+    /// Forgets the replicas that have become idle, and returns the busy ones in a reproducible order.
     pub(super) fn prune_and_list_busy(&mut self, now: Duration) -> Vec<TopicPartition> {
         self.written_at
             .retain(|_, at| now < *at + self.options.idle_after);
-        self.written_at.keys().copied().collect()
+        let mut busy: Vec<_> = self.written_at.keys().copied().collect();
+        busy.sort_unstable();
+        busy
     }
 }
 

@@ -26,6 +26,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         id: TopicPartition,
         log: RecoveredLog<D>,
     ) {
+        assert!(
+            self.lanes.contains(&id),
+            "{id} would have replicas in two loops"
+        );
         if let RecoveredLog::Damaged(log) = &log {
             self.damaged_paths.push(log.path().to_owned());
         }
@@ -193,7 +197,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 absence.removal = Some(why);
                 return false;
             }
-            let Some(mut slot) = self.slots.remove(id) else {
+            let Some(mut slot) = self.remove_slot(*id) else {
                 return true;
             };
 

@@ -26,7 +26,7 @@ pub enum RecoveredLog<D: Dir> {
 
 /// The replicas in a data directory.
 pub struct Recovery<D: Dir> {
-    /// Pass each to [`ReplicaHost::add_recovered`](crate::ReplicaHost::add_recovered).
+    /// Pass each to [`ReplicaHost::add_recovered`](crate::ReplicaHost::add_recovered) of the loop that owns it.
     pub logs: Vec<(TopicPartition, RecoveredLog<D>)>,
     /// The replicas that are not intact, which the broker's registration must report.
     pub damaged: Vec<DamagedReplica>,

@@ -15,8 +15,8 @@ use quorate_types::{BrokerEpoch, NodeId, TopicPartition, TransactionKey};
 
 use crate::beats::Beats;
 use crate::events::{
-    Action, Clocks, Event, Peer, ProduceError, Produced, ProposalId, ReadTicket, RequestId,
-    StreamId, Streams,
+    Action, Clocks, Event, LeaderLink, Peer, ProduceError, Produced, ProposalId, ReadTicket,
+    RequestId, StreamId, Streams,
 };
 use crate::host::disk_jobs::{DiskJob, DiskJobDone};
 use crate::hosting::log_options::log_options;
@@ -43,11 +43,11 @@ pub enum Input<D: Dir> {
         from: NodeId,
         message: ToLeader,
     },
-    LeaderStreamOpened(NodeId),
-    /// The stream to a leader has ended or could not be opened. None of its messages may follow.
-    LeaderStreamClosed(NodeId),
+    LeaderStreamOpened(LeaderLink),
+    /// A stream to a leader has ended or could not be opened. None of its messages may follow.
+    LeaderStreamClosed(LeaderLink),
     FromLeader {
-        from: NodeId,
+        link: LeaderLink,
         message: ToFollower,
     },
 }
@@ -57,7 +57,7 @@ pub enum Output<'a, D: Dir, P> {
     /// Send a message on a follower's stream. Drop it if the stream is closed.
     ToFollower(StreamId, ToFollower),
     /// Send a message to a leader. If there is no stream, drop the message and open one, to the address in the image.
-    ToLeader(NodeId, ToLeader, &'a MetadataImage),
+    ToLeader(LeaderLink, ToLeader, &'a MetadataImage),
     Propose(TopicPartition, ProposalId, Command),
     /// Propose a command whose outcome does not matter, because it is repeated periodically.
     ProposeAndForget(Command),
@@ -121,8 +121,8 @@ pub trait Shell<D: Dir, P> {
     /// See [`Streams::is_link_cut`].
     fn is_link_cut(&self, node: NodeId) -> bool;
 
-    /// The leaders whose streams have broken during an [`Output::ToLeader`] since the last call.
-    fn take_broken_links(&mut self) -> BTreeSet<NodeId>;
+    /// The streams that have broken during an [`Output::ToLeader`] since the last call.
+    fn take_broken_links(&mut self) -> BTreeSet<LeaderLink>;
 
     /// Whether a consumer has read from this replica as a follower since the last call.
     fn take_follower_reads(&self, published: &P) -> bool;

@@ -4,7 +4,7 @@
 use quorate_log::Dir;
 use quorate_types::{Bug, ErrorCode, NodeId, is_injected};
 
-use crate::events::{Event, Peer, StreamId};
+use crate::events::{Event, LeaderLink, Peer, StreamId};
 use crate::host::ReplicaHost;
 use crate::host::deferred_events::StreamChange;
 use crate::host::shell::{Output, Shell};
@@ -67,15 +67,25 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         }
     }
 
-    pub(super) fn on_leader_stream_closed(&mut self, shell: &mut impl Shell<D, P>, leader: NodeId) {
-        self.on_stream_change(shell, StreamChange::LeaderClosed(leader));
-        self.beats.on_closed(Peer::Leader(leader));
+    pub(super) fn on_leader_stream_closed(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        link: LeaderLink,
+    ) {
+        if is_injected(Bug::CloseAllStreams) {
+            for lanes in link.lanes.count().loops() {
+                let link = LeaderLink { lanes, ..link };
+                self.on_stream_change(shell, StreamChange::LeaderClosed(link));
+            }
+        }
+        self.on_stream_change(shell, StreamChange::LeaderClosed(link));
+        self.beats.on_closed(Peer::Leader(link));
     }
 
     pub(super) fn on_leader_message(
         &mut self,
         shell: &mut impl Shell<D, P>,
-        from: NodeId,
+        link: LeaderLink,
         message: ToFollower,
     ) {
         match message {
@@ -84,11 +94,12 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                     self.unsettled_bytes += batches.bytes.len();
                 }
                 let partition = message.partition();
+                let from = link.leader;
                 self.feed(shell, partition, Event::FromLeader { from, message });
             }
             ToFollower::Beat(beat) => {
-                let answer = self.beats.on_beat(from, &beat, shell.now());
-                self.beat_answers.push((from, answer));
+                let answer = self.beats.on_beat(link, &beat, shell.now());
+                self.beat_answers.push((link, answer));
             }
         }
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use quorate_log::{LogOptions, OsDir, PartitionLog, RecoveryContext};
 use quorate_metadata::MetadataImage;
-use quorate_types::{ClusterTime, NodeId, TopicPartition};
+use quorate_types::{ClusterTime, Lanes, NodeId, TopicPartition};
 use tempfile::TempDir;
 
 use crate::test_cluster::{Cluster, ID, WALL, node};
 use crate::{
-    Clocks, Event, HostOptions, Input, NodeCounters, Output, RecoveredLog, ReplicaHost, Shell,
-    StreamId, Timing,
+    Clocks, Event, HostOptions, Input, LeaderLink, NodeCounters, Output, RecoveredLog, ReplicaHost,
+    Shell, StreamId, Timing,
 };
 
 const NOW: Duration = Duration::from_secs(100);
@@ -54,7 +54,7 @@ impl Shell<OsDir, ()> for InertShell {
         false
     }
 
-    fn take_broken_links(&mut self) -> BTreeSet<NodeId> {
+    fn take_broken_links(&mut self) -> BTreeSet<LeaderLink> {
         BTreeSet::new()
     }
 
@@ -80,7 +80,14 @@ fn host_with_a_deferred_election(root: &TempDir) -> ReplicaHost<OsDir, ()> {
     let (log, _) = PartitionLog::open(dir, "p", LogOptions::default(), cx).unwrap();
     let counters = NodeCounters::new(1);
     let options = HostOptions::default();
-    let mut host = ReplicaHost::new(node(3), Timing::default(), options, counters, NOW);
+    let mut host = ReplicaHost::new(
+        node(3),
+        Lanes::ALL,
+        Timing::default(),
+        options,
+        counters,
+        NOW,
+    );
     host.add_recovered(&mut InertShell, ID, RecoveredLog::Intact(log));
 
     let compacted = Event::Compacted {

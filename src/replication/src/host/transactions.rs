@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use quorate_log::Dir;
+use quorate_metadata::Command;
 use quorate_types::{Offset, TopicPartition, TransactionKey};
 
 use crate::host::ReplicaHost;
 use crate::host::shell::{Output, Shell};
-use crate::settlement::Settlement;
+use crate::settlement::{Settlement, index_to_report};
 
 /// An open transaction in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +47,8 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         transactions
     }
 
-    /// Reports the settlement that started one interval ago, and starts the next one.
+    /// Finishes the settlement that started one interval ago, and starts the next one. The last of the node's loops to
+    /// finish sends the report, which the quorum rejects if a leader has changed in the meantime.
     pub(super) fn report_settlement(&mut self, shell: &mut impl Shell<D, P>, now: Duration) {
         if now < self.settlement_started_at + self.options.settlement_interval
             || self.image().transactions().aborts() < self.options.min_aborts_to_settle
@@ -55,10 +57,15 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         }
 
         self.settlement_started_at = now;
-        let next = Settlement::begin(self.me, self.image(), |id| self.replica(id));
+        let next = Settlement::begin(self.me, self.lanes, self.image(), |id| self.replica(id));
         if let Some(previous) = std::mem::replace(&mut self.settlement, next)
-            && let Some(report) = previous.finish(|id| self.replica(id))
+            && let Some(index) = previous.finish(|id| self.replica(id))
+            && let Some(settled_index) = index_to_report(&self.counters, self.lanes, index)
         {
+            let report = Command::ReportSettledIndex {
+                node: self.me,
+                settled_index,
+            };
             shell.perform(Output::ProposeAndForget(report));
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, MetadataImage};
-use quorate_types::{BrokerEpoch, TopicPartition};
+use quorate_types::{BrokerEpoch, Lanes, LoopCount, TopicPartition};
 
 use crate::hosting::{Hosting, HostingAction};
 use crate::test_cluster::{Cluster, ID, node};
@@ -37,7 +37,7 @@ pub(crate) fn logs(actions: Vec<HostingAction>) -> (Vec<TopicPartition>, Vec<Top
 #[test]
 fn a_registration_may_become_known_after_its_image() {
     let (image, epoch) = image(&Cluster::new());
-    let (mut hosting, mut out) = (Hosting::new(node(1), RETRY), Vec::new());
+    let (mut hosting, mut out) = (Hosting::new(node(1), Lanes::ALL, RETRY), Vec::new());
     hosting.on_image(image, NOW, &mut out);
     assert!(
         out.is_empty(),
@@ -54,7 +54,7 @@ fn a_log_without_a_topic_is_deleted_once_the_registration_is_known() {
         topic_id: ID.topic_id,
     });
     let (image, epoch) = image(&cluster);
-    let (mut hosting, mut out) = (Hosting::new(node(1), RETRY), Vec::new());
+    let (mut hosting, mut out) = (Hosting::new(node(1), Lanes::ALL, RETRY), Vec::new());
     hosting.add_open(ID);
     hosting.on_image(image, NOW, &mut out);
     assert!(out.is_empty(), "this image may be an old one");
@@ -65,7 +65,7 @@ fn a_log_without_a_topic_is_deleted_once_the_registration_is_known() {
 #[test]
 fn a_log_is_deleted_if_its_topic_goes_while_it_is_opened() {
     let mut cluster = Cluster::new();
-    let (mut hosting, mut out) = (Hosting::new(node(1), RETRY), Vec::new());
+    let (mut hosting, mut out) = (Hosting::new(node(1), Lanes::ALL, RETRY), Vec::new());
     let (before, epoch) = image(&cluster);
     hosting.on_registered(epoch, NOW, &mut out);
     hosting.on_image(before, NOW, &mut out);
@@ -79,4 +79,28 @@ fn a_log_is_deleted_if_its_topic_goes_while_it_is_opened() {
     assert_eq!(logs(std::mem::take(&mut out)), (vec![], vec![ID]));
     hosting.on_deleted(&[ID], NOW, &mut out);
     assert!(out.is_empty() && !hosting.is_changing(&ID));
+}
+
+#[test]
+fn only_the_loop_that_owns_a_partition_opens_its_log() {
+    let (image, epoch) = image(&Cluster::new());
+    let count = LoopCount::try_from(4).unwrap();
+
+    for lanes in count.loops() {
+        let mut out = Vec::new();
+        let mut hosting = Hosting::new(node(1), lanes, RETRY);
+        hosting.on_registered(epoch, NOW, &mut out);
+        hosting.on_image(Arc::clone(&image), NOW, &mut out);
+
+        let mut late_hosting = Hosting::new(node(1), lanes, RETRY);
+        late_hosting.on_image(Arc::clone(&image), NOW, &mut out);
+        late_hosting.on_registered(epoch, NOW, &mut out);
+
+        let opened = if lanes == count.loop_of(&ID) {
+            vec![ID; 2]
+        } else {
+            vec![]
+        };
+        assert_eq!(logs(out), (opened, vec![]));
+    }
 }

@@ -1,6 +1,6 @@
-//! Schedules the copies of a node: the new replicas that reassignments (moves) add to it, and that it must fill from
-//! their leaders (OPS-9). The node runs one copy at a time from each leader, and starts with the partitions that have
-//! the fewest in-sync replicas.
+//! Schedules the copies of a replica loop: the new replicas that reassignments (moves) add to it, and that it must fill
+//! from their leaders (OPS-9). The loop runs one copy at a time from each leader, and starts with the partitions that
+//! have the fewest in-sync replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 /// A copy's turn: how long it runs alone before the next one starts anyway, so that a huge partition blocks no others.
 const TURN: Duration = Duration::from_secs(600);
 
-/// The waiting and running copies of one node.
+/// The waiting and running copies of one replica loop.
 #[derive(Default)]
 pub(crate) struct CopyTurns {
     /// The copies that have no log yet. Each leader has a queue, which is ordered by ISR size.

@@ -11,7 +11,7 @@ use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::{AlterPartition, Command};
 use quorate_types::words::node_list;
 use quorate_types::{Bug, Durability, NodeId, Offset, TopicPartition, is_injected};
-use tracing::{info, warn};
+use tracing::{debug, warn};
 
 use crate::events::{Action, Context, ProduceError, ProposalId, ProposalResult, Timing};
 use crate::leader::{Proposal, ReplicaLeader, Subscription};
@@ -239,9 +239,9 @@ impl ReplicaLeader {
         self.note_slow_followers(cx, &isr, log, timing);
 
         let old_isr = &self.view.registration.isr;
-        info!(
+        debug!(
             partition = log.name(), epoch = %self.epoch, from = %node_list(old_isr), to = %node_list(&isr), establish,
-            "proposing a new ISR"
+            "the ISR should change"
         );
         self.proposed_members.extend(isr);
         self.proposal = Some(Proposal {
@@ -544,7 +544,7 @@ impl ReplicaLeader {
                 }
             }
             ProposalResult::Refused(code) => {
-                info!(partition = %name, %code, "the ISR proposal was refused");
+                debug!(partition = %name, %code, "the ISR proposal was refused");
                 self.proposal = None;
                 if !self.outcome_unknown {
                     self.proposed_members.clear();

@@ -29,7 +29,7 @@ impl ReplicaFollower {
         };
 
         // A new stream has no confirmed beat yet.
-        let confirmed_at = cx.streams.confirmed_at(Peer::Leader(self.leader));
+        let confirmed_at = cx.streams.confirmed_at(Peer::Leader(self.link()));
         let silence = cx.now.saturating_sub(confirmed_at.unwrap_or(heard_at));
         self.is_stream_silent = silence > timing.heartbeat_interval * SILENT_INTERVALS;
     }

@@ -193,6 +193,7 @@ impl<D: Dir> Replica<D> {
             role_deadline,
             log_deadline,
             producer_round_end,
+            self.tail.expires_at,
         ]
         .into_iter()
         .flatten()
@@ -233,7 +234,7 @@ impl<D: Dir> Replica<D> {
             // The bitwise negation keeps node IDs apart from stream IDs.
             let number = match peer {
                 Peer::Follower(stream) => stream.0,
-                Peer::Leader(node) => !u64::from(node.get()),
+                Peer::Leader(link) => !u64::from(link.leader.get()),
             };
             checksum = checksum.wrapping_add(mix(mix(number) ^ id.get()));
         });
@@ -258,7 +259,7 @@ impl<D: Dir> Replica<D> {
             }
             Role::Follower(follower) => {
                 if let Some(id) = follower.accepted() {
-                    visit(Peer::Leader(follower.leader), id);
+                    visit(Peer::Leader(follower.link()), id);
                 }
             }
             Role::Idle | Role::Failed(_) | Role::Damaged => {}

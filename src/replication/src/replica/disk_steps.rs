@@ -1,5 +1,5 @@
 //! Predicts which events may make a replica sync files. The caller handles those events on other threads, so that the
-//! replica loop, the thread that owns all replicas of the node, never waits for a disk (S1).
+//! replica loop, the thread that owns the replica among many others, never waits for a disk (S1).
 
 use std::time::Duration;
 

@@ -5,3 +5,4 @@ mod failover;
 mod follower_reads;
 mod loss;
 mod moves;
+mod tail_cache;

@@ -276,7 +276,7 @@ impl QueueOracle {
         if let Some(partition) = self.partitions.get(&source.partition) {
             let records = offsets
                 .iter()
-                .filter_map(|offset| partition.id_at(*offset))
+                .filter_map(|offset| partition.last_id_at(*offset))
                 .collect();
             self.letters.insert(key, WrittenLetters { source, records });
         }

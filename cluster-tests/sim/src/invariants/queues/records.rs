@@ -89,6 +89,14 @@ impl PartitionRecords {
         Some((offset, *self.log.get(&offset)?))
     }
 
+    /// Like [`Self::id_at`], but also finds a record that this leader had compacted away before it was elected. It still
+    /// gets its dead letter, and the next leader may still have it.
+    pub(super) fn last_id_at(&self, offset: Offset) -> Option<RecordId> {
+        let ids = (offset, LeaderEpoch::ZERO)..=(offset, self.log_epoch?);
+        let earlier = self.records.range(ids).next_back();
+        self.id_at(offset).or(earlier.map(|(id, _)| *id))
+    }
+
     /// Notes that the leader of `epoch` has no records in a range, except those in `batches`.
     pub(super) fn on_read(&mut self, epoch: LeaderEpoch, range: Range<Offset>, batches: &[Batch]) {
         let records = batches

@@ -42,6 +42,21 @@ async fn stop_and_clone(original: &mut Machines, store: &TestStore) -> Machines 
     clone
 }
 
+/// Until its quorum has the new address, a clone stops as a duplicate if it finds the original at the old one (M32).
+async fn wait_for_own_address(clone: &Machines) {
+    let address = clone.internal_address(1).to_string();
+    eventually("the clone's quorum to have its address", || async {
+        let result = clone.client(&[1]).describe_nodes().await;
+        let quorum = result
+            .map_err(|error| error.to_string())?
+            .quorum
+            .unwrap_or_default();
+        let has_moved = quorum.voters.iter().any(|voter| voter.address == address);
+        has_moved.then_some(()).ok_or(format!("{quorum:?}"))
+    })
+    .await;
+}
+
 async fn assert_unchanged(store: &TestStore, objects: &BTreeMap<String, Vec<u8>>) {
     for (path, content) in objects {
         assert!(store.read(path).await == *content, "{path} has changed");
@@ -57,6 +72,7 @@ async fn a_clone_changes_nothing_in_the_store_and_its_recovery_is_a_copy() {
 
     // The clone starts first, and has records before the original does.
     clone.start_nodes(&[1]).await;
+    wait_for_own_address(&clone).await;
     original.start_nodes(&[1]).await;
     let clone_client = clone.client(&[1]);
     write_numbers(&clone_client, "orders", 101..=120).await;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{
-    BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, Offset, PartitionId,
-    RaftIndex, Timestamp, TopicId, TopicPartition,
+    BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, LoopCount, NodeId, Offset,
+    PartitionId, RaftIndex, Timestamp, TopicId, TopicPartition,
 };
 
 use crate::apply::PendingImage;
@@ -156,6 +156,7 @@ fn expected_broker(node: NodeId, rack: Option<String>, level: u32) -> Broker {
         disk: DiskState::default(),
         mark: BrokerMark::Unmarked,
         recovered_logs: 0,
+        replica_loops: LoopCount::ONE,
     }
 }
 

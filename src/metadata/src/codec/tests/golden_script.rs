@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 
 use quorate_auth::Tenant;
 use quorate_types::{
-    BrokerEpoch, ClusterId, CoordinatorEpoch, Endpoint, GroupEpoch, GroupId, LeaderEpoch, NodeId,
-    Offset, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId,
-    TopicPartition,
+    BrokerEpoch, ClusterId, CoordinatorEpoch, Endpoint, GroupEpoch, GroupId, LeaderEpoch,
+    LoopCount, NodeId, Offset, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp,
+    TopicId, TopicPartition,
 };
 
 use crate::apply::tests::group_settings::{DEAD_LETTER_TOPIC, HEARTBEAT, SESSION, alter_as};
@@ -200,6 +200,7 @@ fn brokers_and_topics(life: &mut Life) {
     life.start(register(2, 1, 2, 2));
     life.start(RegisterBroker {
         rack: Some("west".to_owned()),
+        replica_loops: LoopCount::for_cores(16),
         ..register(3, 1, 3, 3)
     });
     // Refused: a second process with another directory, a newer version, and an unknown broker.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_config::Throttle;
 use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange, Tenant};
 use quorate_record::{BatchBuilder, Compression};
-use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
+use quorate_types::{Acks, Lanes, Offset, PartitionId, Timestamp, TopicPartition};
 
 use crate::cleanup::tests::compaction::{compacted, end, write};
 use crate::hosting::tests::logs;
@@ -345,7 +345,7 @@ fn a_node_copies_one_partition_at_a_time_from_each_leader_and_deletes_what_leave
         tenant: Tenant::Privileged,
     }));
     let ids = [0, 1, 2, 3].map(|number| TopicPartition::new(ID.topic_id, PartitionId::new(number)));
-    let mut hosting = Hosting::new(node(3), SECOND);
+    let mut hosting = Hosting::new(node(3), Lanes::ALL, SECOND);
     hosting.on_registered(
         cluster.image.broker(node(3)).unwrap().epoch,
         SECOND,
@@ -382,7 +382,7 @@ fn a_copy_without_a_leader_tries_again_to_create_its_log() {
     cluster.fence(1);
     cluster.apply(Command::RecoverPartition { partition: ID });
 
-    let (mut hosting, mut out) = (Hosting::new(node(3), SECOND), Vec::new());
+    let (mut hosting, mut out) = (Hosting::new(node(3), Lanes::ALL, SECOND), Vec::new());
     let epoch = cluster.image.broker(node(3)).unwrap().epoch;
     hosting.on_registered(epoch, SECOND, &mut out);
     hosting.on_image(Arc::new(cluster.image.clone()), SECOND, &mut out);
