@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::steady::binary;
 
 const TOPIC: &str = "pauses";
+const REPLICA_LOOP: &str = "quorate-plane";
 const CALLS: usize = 30;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `produce-timeout`, which applies if a node ignores the timeout of a request.
@@ -136,12 +137,38 @@ async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_is_replaced_if_one_of_its_replica_loops_is_blocked() {
+    let _machine = MachineLock::exclusive();
+    let cluster = Cluster::start_with(&binary(), &["--replica-loops", "4"]).await;
+    let writer = cluster.write_to(TOPIC).await;
+    acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
+    let node = cluster.leader(TOPIC, 0).await;
+
+    let process = cluster.processes.pid(node).unwrap().unwrap();
+    let blocked = StoppedThread::stop(process, REPLICA_LOOP).unwrap();
+    leads_nothing(&cluster, node).await;
+    acknowledged_after(&writer, Instant::now(), "every partition to continue").await;
+
+    drop(blocked);
+    cluster.all_active().await;
+    cluster.all_in_sync(TOPIC).await;
+    let history = writer.finish().await.unwrap();
+    cluster.has_all_of(&history, TOPIC).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
     let _machine = MachineLock::exclusive();
-    const REPLICA_LOOP: &str = "quorate-plane";
     const METADATA: &str = "raft-log-writer";
     const FLUSHER: &str = "quorate-flush";
-    let flags = ["--shutdown-timeout", "2s", "--replica-lag-time-max", "3s"];
+    let flags = [
+        "--shutdown-timeout",
+        "2s",
+        "--replica-lag-time-max",
+        "3s",
+        "--replica-loops",
+        "1",
+    ];
     let mut cluster = Cluster::start_with(&binary(), &flags).await;
     let writer = cluster.write_to(TOPIC).await;
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::{Cluster, resident};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use quorate_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 /// The CPU seconds of all nodes since their start.
@@ -32,6 +33,24 @@ pub fn memory_growth(cluster: &Cluster, initial: &[u64]) -> u64 {
     let nodes = memory(cluster).into_iter().zip(initial);
     let growths = nodes.map(|(now, initial)| now.saturating_sub(*initial));
     growths.max().unwrap()
+}
+
+/// A number from a file of a running node in `/proc`, such as `rchar` in `io`, or `VmHWM` in `status`.
+pub fn process_figure(cluster: &Cluster, node: NodeId, file: &str, name: &str) -> u64 {
+    let pid = cluster.processes.pid(node).unwrap().unwrap();
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
+    let prefix = format!("{name}:");
+    let value = text.lines().find_map(|line| line.strip_prefix(&prefix));
+    let number = value.unwrap().split_whitespace().next();
+    number.unwrap().parse().unwrap()
+}
+
+/// The sum of a counter in `/proc/PID/io` over all nodes.
+pub fn io_bytes(cluster: &Cluster, name: &str) -> u64 {
+    let nodes = cluster.processes.node_ids().into_iter();
+    nodes
+        .map(|node| process_figure(cluster, node, "io", name))
+        .sum()
 }
 
 pub fn mebibytes(bytes: u64) -> f64 {

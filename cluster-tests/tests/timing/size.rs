@@ -28,7 +28,7 @@ use quorate_workload::{
 use tokio::time::{Instant, sleep};
 
 use crate::promises::{self, START_TIME};
-use crate::resources::{measure_cpu, mebibytes, memory};
+use crate::resources::{measure_cpu, mebibytes, memory, process_figure};
 use crate::steady::{self, FLAGS, binary};
 
 /// The most partitions of one topic.
@@ -315,10 +315,7 @@ async fn registers(cluster: &mut Cluster, node: NodeId, old: i64) -> (Duration, 
     })
     .await;
     let took = begun.elapsed();
-    let pid = cluster.processes.pid(node).unwrap().unwrap();
-    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
-    let read = io.lines().find_map(|line| line.strip_prefix("rchar: "));
-    (took, read.unwrap().parse().unwrap())
+    (took, process_figure(cluster, node, "io", "rchar"))
 }
 
 async fn epoch(client: &Client, node: NodeId) -> Result<i64, String> {

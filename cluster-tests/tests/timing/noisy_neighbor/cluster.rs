@@ -56,6 +56,7 @@ impl SecureCluster {
             nodes,
             directory: directory.path().to_owned(),
             server_arguments: server_arguments(&certificates.join("localhost")),
+            varies_replica_loops: false,
         })
         .unwrap();
         let cluster = Self {
