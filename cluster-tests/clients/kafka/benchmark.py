@@ -10,6 +10,7 @@ import glob
 import json
 import os
 import pathlib
+import shutil
 import signal
 import socket
 import statistics
@@ -41,8 +42,13 @@ KAFKA_JVM_OPTIONS = [
     "-XX:MaxInlineLevel=15",
     "-Djava.awt.headless=true",
 ]
-# By default, Kafka removes the files of a deleted topic a minute later, which would disturb another measurement.
+# By default, both systems remove the files of a deleted topic a minute later, which would disturb another measurement.
 KAFKA_SETTINGS = {"log.segment.delete.delay.ms": 200}
+QUORATE_SETTINGS = {"QUORATE_DELETE_GRACE": "0s"}
+# The keyed loads warm Kafka up with at least this many records per second, so that its JVMs compile their code in time.
+WARM_UP_RATE = 3_000
+# A load that measures latency saturates the machine if it uses more than this share of all cores.
+SATURATED_CPU_SHARE = 0.75
 
 
 @dataclasses.dataclass
@@ -61,10 +67,9 @@ def make_columns(options):
     builds = options["builds"]
     if len(builds) == 1:
         binary = builds[0]["binary"]
-        columns = [
-            Column("Quorate (fsync, default)", binary, {}),
-            Column("Quorate (page-cache)", binary, {"durability": "page-cache"}),
-        ]
+        columns = [Column("Quorate (fsync, default)", binary, {})]
+        if options["page_cache"]:
+            columns.append(Column("Quorate (page-cache)", binary, {"durability": "page-cache"}))
     else:
         columns = [Column(build["name"], build["binary"], {}) for build in builds]
 
@@ -84,7 +89,7 @@ class Load:
 
 DISK_FIGURES = ["disk_requests_per_second", "disk_requests_per_batch"]
 THROUGHPUT_FIGURES = ["mb_per_second", "cpu_seconds_per_gb", "machine_cpu_seconds_per_gb", *DISK_FIGURES]
-LATENCY_FIGURES = ["p50_ms", "p99_ms", "core_percent", "machine_core_percent"]
+LATENCY_FIGURES = ["p50_ms", "p99_ms", "cpu_us_per_record", "core_percent", "machine_core_percent"]
 LOADS = {
     "java-1": Load(loads.throughput, 1, THROUGHPUT_FIGURES),
     "java-24": Load(loads.throughput, 24, THROUGHPUT_FIGURES),
@@ -109,6 +114,7 @@ FIGURE_TITLES = {
     "records_per_second": "acknowledged records/s ↑",
     "p50_ms": "median latency, ms",
     "p99_ms": "p99 latency, ms",
+    "cpu_us_per_record": "CPU time, µs per record",
     "core_percent": "CPU, % of one core",
     "machine_core_percent": "CPU of the machine, % of one core",
     "transactions_per_second": "transactions/s ↑",
@@ -172,14 +178,20 @@ def resident_mib(pids):
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
+def free_bytes():
+    return shutil.disk_usage(tempfile.gettempdir()).free
+
+
 def settle(pids, limit):
-    """Waits for at most `limit` seconds until these processes use less than a fifth of a core, then syncs the disk."""
-    interval = 0.2
+    """Waits until these processes remove no more files, and for at most `limit` seconds until they use less than a fifth of a
+    core. Then syncs the disk."""
+    interval = 0.5
     deadline = time.monotonic() + limit
-    while time.monotonic() < deadline:
-        before = cpu_seconds(pids)
+    while True:
+        cpu_before, free_before = cpu_seconds(pids), free_bytes()
         time.sleep(interval)
-        if cpu_seconds(pids) - before < 0.2 * interval:
+        is_idle = cpu_seconds(pids) - cpu_before < 0.2 * interval
+        if free_bytes() - free_before < 1e6 and (is_idle or time.monotonic() >= deadline):
             break
     os.sync()
 
@@ -276,6 +288,8 @@ class Trial:
     topic: str
     partitions: int
     seconds: float
+    # The records per second of the keyed loads.
+    rate: int
     java_producer: loads.JavaProducer
     pids: list
     idle_pids: list
@@ -387,30 +401,32 @@ class Benchmark:
         for name in self.loads:
             self.report_progress(f"warming up Apache Kafka: {name}")
             with self.tolerating_failure(f"the warm-up with {name}"):
-                self.run_load(name, self.kafka, {}, self.options["warm_up"] / len(self.loads), settle_limit=0)
+                seconds, rate = self.options["warm_up"] / len(self.loads), max(self.options["rate"], WARM_UP_RATE)
+                self.run_load(name, self.kafka, {}, seconds, rate, settle_limit=0)
 
     def warm_up_producer(self):
         """Without Kafka's warm-up, the first build would be measured with a cold Java producer."""
         if any(LOADS[name].run is loads.throughput for name in self.loads):
             with started(self.columns[0].binary) as (system, _):
-                self.run_load("java-24", system, {}, seconds=25, settle_limit=0)
+                self.run_load("java-24", system, {}, seconds=25, rate=WARM_UP_RATE, settle_limit=0)
 
     def measure_loads(self, number, column, system):
         resident = []
         for name in self.loads:
             with self.tolerating_failure(f"{name} on {column.title} in round {number}"):
-                figures = self.run_load(name, system, column.topic_settings, self.options["seconds"], self.options["settle"])
+                options = self.options
+                figures = self.run_load(name, system, column.topic_settings, options["seconds"], options["rate"], options["settle"])
                 self.record(number, column, name, figures)
                 resident.append(figures["resident_mib"])
         if resident:
             self.record(number, column, "all loads", {"peak_resident_mib": max(resident)})
 
-    def run_load(self, name, system, topic_settings, seconds, settle_limit):
+    def run_load(self, name, system, topic_settings, seconds, rate, settle_limit):
         load = LOADS[name]
         pids = system.cluster.pids()
         idle_pids = [] if system.is_kafka else self.kafka_pids()
         topic = system.create_topic(load.partitions, topic_settings)
-        trial = Trial(system.bootstrap, topic, load.partitions, seconds, self.java_producer, pids, idle_pids, system.produced_batches)
+        trial = Trial(system.bootstrap, topic, load.partitions, seconds, rate, self.java_producer, pids, idle_pids, system.produced_batches)
         try:
             settle(pids + idle_pids, settle_limit)
             earlier_warnings = len(system.warnings())
@@ -501,21 +517,41 @@ class Benchmark:
             return ""
         return f", {statistics.median(value / base for value, base in zip(values, first_values)):.2f} ×"
 
+    def format_winner(self, load, figure):
+        """Which system is better with its default settings. Overlapping ranges show no difference."""
+        kafka_column = next(column for column in self.columns if column.is_kafka)
+        quorate, kafka = (self.values(figure, [column.title], load) for column in (self.columns[0], kafka_column))
+        if min(len(quorate), len(kafka)) < 2 or figure == "records_per_second":
+            return ""
+        if min(quorate) <= max(kafka) and min(kafka) <= max(quorate):
+            return "no clear difference"
+        is_higher_better = FIGURE_TITLES[figure].endswith("↑")
+        return "Quorate" if (quorate[0] > kafka[0]) == is_higher_better else "Kafka"
+
+    def is_saturated(self, load, column):
+        """Whether, in any round, the machine was nearly busy or the system did not keep up with the offered rate."""
+        limit = 100 * self.environment["cores"] * SATURATED_CPU_SHARE
+        is_busy = any(percent > limit for percent in self.values("machine_core_percent", [column.title], load))
+        return is_busy or any(rate < 0.95 * self.options["rate"] for rate in self.values("records_per_second", [column.title], load))
+
     def print_report(self):
-        print_row("Load", "Figure", *(column.title for column in self.columns))
-        print_row("---", "---", *["---:"] * len(self.columns))
+        has_winner = self.options["kafka"] and len(self.options["builds"]) == 1
+        print_row("Load", "Figure", *(column.title for column in self.columns), *["Better with the defaults"] * has_winner)
+        print_row("---", "---", *["---:"] * len(self.columns), *["---"] * has_winner)
         for load, figures in ROWS.items():
             for figure in figures:
                 cells = [self.values(figure, [column.title], load) for column in self.columns]
                 if any(cells):
                     ratios = [self.format_ratio(load, figure, column) for column in self.columns]
                     texts = [self.format_cell(values) + ratio for values, ratio in zip(cells, ratios)]
+                    if has_winner:
+                        texts.append(self.format_winner(load, figure))
                     print_row(load, FIGURE_TITLES[figure], *texts)
 
         print("\nEach cell shows the median and the range. Lower is better, except in rows marked ↑.")
         print("CPU and memory are sums over the three nodes. The CPU of the machine includes the clients and the kernel.")
         warm_up = f" Kafka's warm-up: {self.options['warm_up']:g} s." if self.options["kafka"] else ""
-        print("Rounds: {rounds}. Each load was measured for {seconds:g} s.".format(**self.options) + warm_up)
+        print("Rounds: {rounds}. Each load was measured for {seconds:g} s. Keyed loads: {rate:,} records/s.".format(**self.options) + warm_up)
         print("{quorate}, Apache Kafka {kafka}, {java}, librdkafka {librdkafka}.".format(**self.environment))
         print("{cores} cores ({processor}), {memory_gib} GiB of memory, {file_system} file system.".format(**self.environment))
 
@@ -525,6 +561,9 @@ class Benchmark:
             print(f"While Quorate was measured, the idle Kafka cluster used {format_summary(idle)} % of one core.")
         if compiling := self.values("compiler_core_percent", kafka):
             print(f"Kafka's CPU figures exclude JIT compilation, which used {format_summary(compiling)} % of one core.")
+        for load in (name for name in self.loads if "p50_ms" in ROWS[name]):
+            if titles := [column.title for column in self.columns if self.is_saturated(load, column)]:
+                print(f"In {load}, these latencies are those of a saturated system: {', '.join(titles)}.")
         for problem in self.problems:
             print(f"\nWarning: {problem}")
 
@@ -540,7 +579,7 @@ def started(binary):
     """Starts a new cluster of this build, or of Apache Kafka for None. Yields its `System` and the time at which its
     processes were launched."""
     # The fixture would drop these variables, with which a caller can change the settings of the nodes.
-    settings = {name: value for name, value in os.environ.items() if name.startswith("QUORATE_")}
+    settings = QUORATE_SETTINGS | {name: value for name, value in os.environ.items() if name.startswith("QUORATE_")}
     with tempfile.TemporaryDirectory() as directory:
         kafka = None if binary else Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS)
         os.sync()

@@ -115,7 +115,6 @@ def throughput(trial):
 
 def keyed_records(trial):
     """Four idempotent librdkafka producers write records with distinct keys at a fixed rate."""
-    rate = 3_000
     value = os.urandom(500)
     deliveries = []
     producers = [Producer(client_settings(trial.bootstrap) | {"enable.idempotence": True}) for _ in range(4)]
@@ -126,7 +125,7 @@ def keyed_records(trial):
         flush(producer)
 
     def produce(stop):
-        for number in paced(rate, stop):
+        for number in paced(trial.rate, stop):
             sent_at = time.monotonic()
 
             def delivered(error, record, sent_at=sent_at):
@@ -144,7 +143,10 @@ def keyed_records(trial):
 
     # A record counts if it was sent in the window, however late it was acknowledged.
     latencies = [latency for sent_at, latency in deliveries if window.contains(sent_at)]
-    return {"records_per_second": window.count / window.seconds} | latency_figures(latencies)
+    return latency_figures(latencies) | {
+        "records_per_second": window.count / window.seconds,
+        "cpu_us_per_record": 1e6 * window.cpu_seconds / window.count,
+    }
 
 
 def keyed_records_with_neighbor(trial):
@@ -195,7 +197,7 @@ def transactions(trial):
 
 
 def waiting_consumers(trial):
-    """Eight librdkafka consumers each wait on all partitions, while 50 records per second arrive one at a time."""
+    """Two librdkafka consumers each wait on all partitions, while 50 records per second arrive one at a time."""
     sent = []
     received = []
     first_records = []
@@ -226,15 +228,16 @@ def waiting_consumers(trial):
             producer.poll(0)
         flush(producer)
 
-    consumers = [consume] * 8
+    consumers = [consume] * 2
     with in_background(*consumers):
         # Each partition starts with a record that has no key. Reading it shows that a consumer is fetching.
         wait_until("the consumers to start", lambda: len(first_records) >= len(consumers) * trial.partitions)
         with in_background(produce):
-            window = trial.measure()
+            window = trial.measure(count=lambda: len(sent))
         wait_until("every consumer to receive every record", lambda: len(received) >= len(consumers) * len(sent))
 
-    return latency_figures(latency for sent_at, latency in received if window.contains(sent_at))
+    latencies = (latency for sent_at, latency in received if window.contains(sent_at))
+    return latency_figures(latencies) | {"cpu_us_per_record": 1e6 * window.cpu_seconds / window.count}
 
 
 def failover(bootstrap, topic, partition, kill_leader):
