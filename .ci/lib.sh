@@ -217,6 +217,37 @@ workspace_version() {
     sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml
 }
 
+# A Rust toolchain with clippy and the standard libraries for Linux and macOS on arm64. This is rustup's active
+# toolchain if rustup can add them to it, and otherwise one from conda-forge in target/cross-rust.
+prepare_cross_rust() {
+    with_lock cross-rust install_cross_rust aarch64-unknown-linux-gnu aarch64-apple-darwin
+}
+
+install_cross_rust() {
+    if [ ! -d "$target/cross-rust" ] && rustup --quiet target add "$@" && rustup --quiet component add clippy; then
+        return
+    fi
+    create_conda_environment "$target/cross-rust" rust=1.94 "${@/#/rust-std-}"
+}
+
+# with_cross_rust COMMAND...: runs the command with the toolchain of prepare_cross_rust.
+with_cross_rust() {
+    PATH=$target/cross-rust/bin:$PATH "$@"
+}
+
+# Exports ARM64_BINARY, unless it is already set. It is cross compiled for Linux with the `dist` profile.
+build_arm64_binary() {
+    if [ "${ARM64_BINARY:-}" ]; then
+        echo "==> using $ARM64_BINARY"
+        return
+    fi
+    prepare_cross_rust
+    install_commands aarch64-linux-gnu-gcc:crossbuild-essential-arm64
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+        with_cross_rust cargo build --profile dist --locked --package quorate --target aarch64-unknown-linux-gnu
+    export ARM64_BINARY=$target/aarch64-unknown-linux-gnu/dist/quorate
+}
+
 # For .ci/helm: Helm in target/helm.
 prepare_helm() {
     install_commands jq:jq
