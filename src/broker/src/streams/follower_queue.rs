@@ -114,6 +114,11 @@ impl QueueLevel {
         }
     }
 
+    fn free_bytes(&self) -> usize {
+        self.limit
+            .saturating_sub(self.bytes.load(Ordering::Acquire))
+    }
+
     /// Subtracts a message that has left the queue. Returns `true` if the replica loop must be notified, because it is
     /// waiting for space and half of the queue is now free.
     pub(crate) fn on_sent(&self, message: &ToFollower) -> bool {
@@ -141,14 +146,12 @@ impl FollowerQueue {
 
     /// The bytes that may still be queued. If there are none, the replica loop is notified when half of the queue is free.
     pub(crate) fn free_bytes(&self) -> usize {
-        let free = self
-            .level
-            .limit
-            .saturating_sub(self.level.bytes.load(Ordering::Acquire));
-        if free == 0 {
-            self.level.replica_loop_waits.store(true, Ordering::Release);
+        if self.level.free_bytes() == 0 {
+            // The queue may have been emptied since. With a swap on both sides, either the sender sees this flag, or the
+            // second look sees what was sent. A plain store would not guarantee that.
+            self.level.replica_loop_waits.swap(true, Ordering::AcqRel);
         }
-        free
+        self.level.free_bytes()
     }
 
     /// Waits until `bytes` may be read from disk for the follower.
@@ -180,7 +183,11 @@ impl FollowerQueue {
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+    use std::time::{Duration, Instant};
+
     use futures::FutureExt;
+    use quorate_replication::Beat;
     use quorate_types::LoopCount;
 
     use super::*;
@@ -211,5 +218,46 @@ mod tests {
         let _share = start_read(&queues[0]).unwrap();
         assert!(start_read(&queues[1]).is_none());
         assert!(start_read(&queue(2, Lanes::ALL)).is_some());
+    }
+
+    #[test]
+    fn a_queue_that_is_emptied_while_the_loop_finds_it_full_notifies_the_loop() {
+        let message = ToFollower::Beat(Beat {
+            number: 1,
+            subscriptions: 0,
+            checksum: 0,
+        });
+        let level = Arc::new(QueueLevel {
+            limit: cost(&message),
+            ..QueueLevel::new(Lanes::ALL)
+        });
+        let follower = NodeId::new(1);
+        let budgets = BudgetsByFollower::default().of(follower);
+        let sender = mpsc::unbounded_channel().0;
+        let queue = FollowerQueue::new(follower, sender, Arc::clone(&level), budgets);
+
+        let deadline = Instant::now() + Duration::from_millis(500);
+        let is_sent = AtomicBool::new(true);
+        let is_notified = AtomicBool::new(false);
+        thread::scope(|threads| {
+            threads.spawn(|| {
+                while Instant::now() < deadline {
+                    if level.free_bytes() == 0 {
+                        is_notified.store(level.on_sent(&message), Ordering::SeqCst);
+                        is_sent.store(true, Ordering::SeqCst);
+                    }
+                }
+            });
+
+            let mut is_full = false;
+            while Instant::now() < deadline {
+                if is_sent.swap(false, Ordering::SeqCst) {
+                    assert!(!is_full || is_notified.load(Ordering::SeqCst));
+                    level.replica_loop_waits.store(false, Ordering::SeqCst);
+                    level.bytes.store(level.limit, Ordering::SeqCst);
+                    is_full = queue.free_bytes() == 0;
+                }
+            }
+        });
     }
 }
