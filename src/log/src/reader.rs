@@ -10,7 +10,7 @@ mod tests;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{self, AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -223,6 +223,8 @@ impl<D: Dir> LogReader<D> {
     /// The log's current [generation](crate::PartitionLog::generation). If it is unchanged after a read, no truncation
     /// has affected that read.
     pub fn generation(&self) -> u64 {
+        // Without the fence, arm64 could load the generation before an earlier read of the files has finished.
+        atomic::fence(Ordering::Acquire);
         self.shared.generation.load(Ordering::Acquire)
     }
 

@@ -2,7 +2,7 @@
 //! for this work. A *ticket* is a self-contained piece of disk work that another thread runs.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{self, Ordering};
 use std::time::Duration;
 
 use quorate_types::Offset;
@@ -135,6 +135,9 @@ impl<D: Dir> PartitionLog<D> {
         self.shared
             .generation
             .store(self.generation, Ordering::Release);
+        // A reader that sees any later change of the files must also see the new generation.
+        atomic::fence(Ordering::SeqCst);
+
         self.settled = SettledEnd::default();
         if let Some(flight) = &mut self.in_flight {
             flight.start = Offset::ZERO;
