@@ -109,7 +109,7 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, InvalidValue> {
     });
     let holders: Vec<Holder> = nodes.chain(callers).collect();
 
-    let mut folders = BTreeSet::from([CA_DIRECTORY]);
+    let mut folders = BTreeSet::from([CA_DIRECTORY.to_owned()]);
     for holder in &holders {
         let is_host = |host: &&String| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._*".contains(letter);
@@ -125,10 +125,11 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, InvalidValue> {
 
         let name = &holder.name;
         Principal::new(name).map_err(|error| error.message)?;
-        if name.contains('/') || name.starts_with('.') || !folders.insert(name) {
+        // The file systems of macOS and Windows ignore case.
+        if name.contains('/') || name.starts_with('.') || !folders.insert(name.to_lowercase()) {
             return Err(format!(
-                "{name:?} cannot be used as a directory name: it must be unique, must not \
-                 contain a slash, and must not begin with a dot"
+                "{name:?} cannot be used as a directory name: it must differ from the others in more \
+                 than case, must not contain a slash, and must not begin with a dot"
             )
             .into());
         }
@@ -208,6 +209,15 @@ impl Signer {
                 && self.names.contains(&old.issuer)
                 && folder.join(KEY_FILE).exists()
         };
+
+        // If the file system ignores case, the directory may be that of another principal.
+        if let Ok(Certificate { name, .. }) = read()
+            && name != holder.name
+            && name.to_lowercase() == holder.name.to_lowercase()
+        {
+            let folder = folder.display();
+            return Err(format!("{folder} holds the certificate of {name:?}; choose a name that differs in more than case").into());
+        }
 
         write_file(&folder, CA_FILE, self.trusted.as_bytes())?;
         let is_new = args.renew || !read().is_ok_and(is_reusable);
@@ -362,8 +372,12 @@ mod tests {
             run("a", |args| args.drop_old_ca = true),
             Some((vec![false, false], 1))
         );
-        for wrong in ["a:7070", "root", "ca", "../a", "a,"] {
+        for wrong in ["a:7070", "root", "Root", "ca", "CA", "../a", "a,"] {
             assert_eq!(run(wrong, |_| {}), None, "{wrong}");
         }
+
+        // This is what a file system that ignores case would show.
+        fs::rename(directory.path().join("a"), directory.path().join("A")).unwrap();
+        assert_eq!(run("A", |_| {}), None);
     }
 }
