@@ -36,12 +36,14 @@ impl TopicFolder {
     /// The path in the store, without a trailing slash.
     pub fn path(&self) -> String {
         let name = self.topic.as_str();
-        match name.get(..MAX_NAME_IN_PATH) {
-            Some(prefix) if prefix != name => {
-                let hash = xxh3_64(name.as_bytes());
-                format!("{}/{prefix}-{hash:016x}.{}", self.cluster_id, self.index)
-            }
-            _ => format!("{}/{name}.{}", self.cluster_id, self.index),
+        let prefix = name.get(..MAX_NAME_IN_PATH).unwrap_or(name);
+
+        // One entry can assign the folders of `Orders` and `orders`, and the store's file system may ignore case.
+        if prefix != name || name.contains(char::is_uppercase) {
+            let hash = xxh3_64(name.as_bytes());
+            format!("{}/{prefix}-{hash:016x}.{}", self.cluster_id, self.index)
+        } else {
+            format!("{}/{name}.{}", self.cluster_id, self.index)
         }
     }
 
@@ -322,5 +324,28 @@ impl RemoteLog {
         }
         let first = self.next;
         self.runs.push(ObjectRun { folder, id, first });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_folders_of_one_entry_differ_in_more_than_case() {
+        let path = |name| {
+            let folder = TopicFolder {
+                cluster_id: "0123456789abcdef0123456789abcdef".parse().unwrap(),
+                topic: TopicName::new(name).unwrap(),
+                index: RaftIndex::new(57),
+                is_owned: true,
+            };
+            folder.path().to_lowercase()
+        };
+
+        let paths = BTreeSet::from(["orders", "Orders", "ORDERS"].map(path));
+        assert_eq!(paths.len(), 3);
     }
 }
