@@ -232,16 +232,9 @@ impl Cluster {
     /// # Panics
     /// If the node does not run.
     pub fn cpu(&self, node: NodeId) -> f64 {
-        /// Clock ticks a second in `/proc`.
-        const TICKS_A_SECOND: f64 = 100.0;
         let pid = self.processes.pid(node).expect("the node is known");
-        let path = format!("/proc/{}/stat", pid.expect("the node runs"));
-        let stat = std::fs::read_to_string(path).expect("the node runs");
-        let (_, after) = stat.rsplit_once(") ").expect("the format of Linux");
-        // utime and stime are fields 14 and 15 of the line, 12 and 13 after the name.
-        let fields = after.split(' ').skip(11).take(2);
-        let ticks = fields.map(|field| field.parse::<u64>().expect("a number"));
-        ticks.sum::<u64>() as f64 / TICKS_A_SECOND
+        let usage = pid.and_then(quorate_os::process_usage);
+        usage.expect("the node runs").cpu_time.as_secs_f64()
     }
 
     /// Reads the whole topic, and asserts that it has every acknowledged record of `history` once and in
@@ -382,12 +375,8 @@ pub fn raw_key(number: u64) -> String {
 /// # Errors
 /// If there is no such process.
 pub fn resident(pid: u32) -> io::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let mut lines = status.lines();
-    lines
-        .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next())
-        .and_then(|kib| kib.parse::<u64>().ok())
-        .map(|kib| kib << 10)
+    quorate_os::process_usage(pid)
+        .map(|usage| usage.resident_memory)
         .ok_or_else(|| io::Error::other(format!("process {pid} holds no memory")))
 }
 

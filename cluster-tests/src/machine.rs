@@ -54,6 +54,9 @@ impl Drop for MachineLock {
 }
 
 fn lock(mode: FlockArg) -> Flock<File> {
+    // The clients of all tests share one process.
+    quorate_os::raise_open_file_limit().expect("the limit on open files can be raised");
+
     // One file per user, who may not be allowed to open that of another.
     let path = std::env::temp_dir().join(format!("quorate-cluster-tests-{}.lock", getuid()));
     let file = OpenOptions::new()

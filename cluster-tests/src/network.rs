@@ -392,6 +392,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
     async fn callers_that_share_a_port_are_told_apart() {
         let any = "127.0.0.1:0".parse().unwrap();
         let listen = || bind(any).unwrap().listen(1).unwrap();

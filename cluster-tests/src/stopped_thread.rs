@@ -4,14 +4,8 @@ use std::fs;
 use std::io;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-
-/// Interval between checks whether the thread has ended.
-const LOOK: Duration = Duration::from_millis(5);
 
 /// A thread that stands still until this is dropped or its process ends.
 pub struct StoppedThread {
@@ -30,11 +24,11 @@ impl StoppedThread {
         let (tell, told) = mpsc::channel();
         // Only the tracing thread can detach.
         let tracer = thread::spawn(move || {
-            let stopped = stop(thread);
+            let stopped = tracer::stop(thread);
             let holds = stopped.is_ok();
             let _gone = tell.send(stopped);
             if holds {
-                hold(thread, &released);
+                tracer::hold(thread, &released);
             }
         });
         told.recv().map_err(io::Error::other)??;
@@ -67,22 +61,46 @@ fn find(process: u32, name: &str) -> io::Result<Pid> {
     )))
 }
 
-fn stop(thread: Pid) -> io::Result<()> {
-    ptrace::seize(thread, ptrace::Options::empty())?;
-    ptrace::interrupt(thread)?;
-    waitpid(thread, Some(WaitPidFlag::__WALL))?;
-    Ok(())
+#[cfg(target_os = "linux")]
+mod tracer {
+    use std::time::Duration;
+
+    use nix::sys::ptrace;
+    use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+
+    use super::{Pid, io, mpsc};
+
+    /// Interval between checks whether the thread has ended.
+    const LOOK: Duration = Duration::from_millis(5);
+
+    pub(super) fn stop(thread: Pid) -> io::Result<()> {
+        ptrace::seize(thread, ptrace::Options::empty())?;
+        ptrace::interrupt(thread)?;
+        waitpid(thread, Some(WaitPidFlag::__WALL))?;
+        Ok(())
+    }
+
+    /// Holds the thread until it is released. If its process ends, the tracer must reap the thread.
+    pub(super) fn hold(thread: Pid, released: &mpsc::Receiver<()>) {
+        let flags = WaitPidFlag::__WALL | WaitPidFlag::WNOHANG;
+        while released.recv_timeout(LOOK) == Err(mpsc::RecvTimeoutError::Timeout) {
+            match waitpid(thread, Some(flags)) {
+                Ok(WaitStatus::Exited(..) | WaitStatus::Signaled(..)) | Err(_) => return,
+                Ok(_) => {}
+            }
+        }
+        // It may have ended just now.
+        let _gone = ptrace::detach(thread, None);
+    }
 }
 
-/// Holds the thread until it is released. If its process ends, the tracer must reap the thread.
-fn hold(thread: Pid, released: &mpsc::Receiver<()>) {
-    let flags = WaitPidFlag::__WALL | WaitPidFlag::WNOHANG;
-    while released.recv_timeout(LOOK) == Err(mpsc::RecvTimeoutError::Timeout) {
-        match waitpid(thread, Some(flags)) {
-            Ok(WaitStatus::Exited(..) | WaitStatus::Signaled(..)) | Err(_) => return,
-            Ok(_) => {}
-        }
+#[cfg(not(target_os = "linux"))]
+mod tracer {
+    use super::{Pid, io, mpsc};
+
+    pub(super) fn stop(_thread: Pid) -> io::Result<()> {
+        Err(io::Error::other("only Linux can stop a single thread"))
     }
-    // It may have ended just now.
-    let _gone = ptrace::detach(thread, None);
+
+    pub(super) fn hold(_thread: Pid, _released: &mpsc::Receiver<()>) {}
 }

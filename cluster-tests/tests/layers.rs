@@ -9,7 +9,12 @@ use serde_json::Value;
 
 /// The crates of each layer, from the lowest to the highest.
 const LAYERS: [&[&str]; 12] = [
-    &["quorate-types", "quorate-proto", "quorate-macros"],
+    &[
+        "quorate-types",
+        "quorate-proto",
+        "quorate-macros",
+        "quorate-os",
+    ],
     &["quorate-record", "quorate-config", "quorate-auth"],
     &[
         "quorate-wire",

@@ -13,7 +13,6 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
     TimeOrNow, WriteFlags,
 };
-use nix::mount::{MntFlags, umount2};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rand::rngs::StdRng;
 
@@ -157,7 +156,9 @@ impl PowerDisk {
     /// Returns when no process uses the file system any more. A process that another thread is just
     /// starting has this one's files open until its `exec`.
     fn unmount(&self, session: BackgroundSession) -> io::Result<()> {
-        umount2(&self.at, MntFlags::MNT_DETACH)?;
+        // Only Linux can have mounted it.
+        #[cfg(target_os = "linux")]
+        nix::mount::umount2(&self.at, nix::mount::MntFlags::MNT_DETACH)?;
         match session.join() {
             // The kernel reports this to a thread that is just reading a request when the connection closes.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, by_tier, eventually, produce_raw, resident};
+use cluster_tests::{Cluster, by_tier, eventually, metric, produce_raw, resident};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use quorate_proto::v1::{Acks, FILE_DESCRIPTOR_SET};
@@ -317,10 +317,11 @@ async fn rapid_reset(to: &Endpoint) {
     println!("{to}: {allowed} streams allowed, the next one reset: {reset}");
 }
 
-fn files(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .unwrap()
-        .count()
+/// The number of files and sockets that a node has open.
+async fn files(node: &Endpoint) -> u64 {
+    let files = metric(node, "process_open_fds").await.unwrap();
+    assert!(files > 0);
+    files
 }
 
 async fn produces(cluster: &Cluster, node: &Endpoint, number: u64) {
@@ -353,7 +354,7 @@ async fn a_node_outlives_bytes_that_mean_nothing() {
     let internal = cluster.processes.internal_addresses()[0].clone();
     let pid = cluster.processes.pid(node).unwrap().unwrap();
     produces(&cluster, &client, 1).await;
-    let (files_before, resident_before) = (files(pid), resident(pid).unwrap() >> 10);
+    let (files_before, resident_before) = (files(&client).await, resident(pid).unwrap() >> 10);
     let seed = 7;
     let mut random = StdRng::seed_from_u64(seed);
     http1_to_grpc(&client).await;
@@ -385,12 +386,12 @@ async fn a_node_outlives_bytes_that_mean_nothing() {
     }
     println!(
         "{} files open with {CONNECTIONS} connections left",
-        files(pid)
+        files(&client).await
     );
     produces(&cluster, &client, 2).await;
     drop(left);
     eventually("the files of the node to be closed", || async {
-        let now = files(pid);
+        let now = files(&client).await;
         (now < files_before + 50)
             .then_some(())
             .ok_or(format!("{now}, {files_before} before"))

@@ -7,17 +7,16 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write, pipe};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use cluster_tests::MachineLock;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{Shutdown, shutdown};
-use quorate_net::free_ports;
+use quorate_net::{free_ports, loopback_host};
 use tempfile::TempDir;
 
 use crate::BINARY;
@@ -32,9 +31,10 @@ struct Node {
 }
 
 impl Node {
-    /// `address` is a loopback address.
-    fn new(data: &Path, address: &str) -> Self {
-        let port = free_ports(address, 2).unwrap();
+    /// `host` is the last number of its loopback address.
+    fn new(data: &Path, host: u32) -> Self {
+        let address = loopback_host(host);
+        let port = free_ports(&address, 2).unwrap();
         let internal = format!("{address}:{}", port + 1);
         let flags = BTreeMap::from([
             ("node-id", "1".to_owned()),
@@ -163,7 +163,7 @@ fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() 
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
-    let node = Node::new(&data, "127.0.0.5");
+    let node = Node::new(&data, 5);
     for (name, variable) in [
         ("node-id", "QUORATE_NODE_ID"),
         ("data-dir", "QUORATE_DATA_DIR"),
@@ -265,7 +265,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
-    let node = Node::new(&data, "127.0.0.6");
+    let node = Node::new(&data, 6);
     stop(runs(node.command(&[])));
     let whole = tree(&data);
     assert!(
@@ -297,7 +297,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
         let words = [&node.flags[name], name, "in use"];
         expect(name, node.command(&[]), 1, &words);
         // Closing is not enough: a child that another test is starting may hold a copy of the socket.
-        shutdown(taken.as_raw_fd(), Shutdown::Both).unwrap();
+        let _refused_on_macos = shutdown(taken.as_raw_fd(), Shutdown::Both);
         unchanged(name);
     }
     let elsewhere = node.command(&[("listen", Some("192.0.2.1:7070"))]);
@@ -316,7 +316,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     assert_eq!(fs::read(&file).unwrap(), b"not a directory");
 
     let running = runs(node.command(&[]));
-    let second = Node::new(&data, "127.0.0.6");
+    let second = Node::new(&data, 6);
     expect(
         "in use",
         second.command(&[]),
@@ -330,8 +330,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     fs::copy(BINARY, &binary).unwrap();
     fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let ordinary = |command: Command| {
-        // Of the process's effective user.
-        if fs::metadata("/proc/self").unwrap().uid() != 0 {
+        if !nix::unistd::geteuid().is_root() {
             return command;
         }
         let mut other = Command::new(&binary);
@@ -375,9 +374,9 @@ fn a_directory_of_another_cluster_is_refused() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let (one, two) = (root.path().join("one"), root.path().join("two"));
-    let (first, second) = (Node::new(&one, "127.0.0.7"), Node::new(&two, "127.0.0.8"));
+    let (first, second) = (Node::new(&one, 7), Node::new(&two, 8));
     // Node 2 of the first cluster: no controller, so that it asks the controllers that it is given.
-    let broker = Node::new(&root.path().join("broker"), "127.0.0.9");
+    let broker = Node::new(&root.path().join("broker"), 9);
     let join = |cluster: &Node| {
         let controllers = cluster.flags["controllers"].clone();
         broker.command(&[("node-id", Some("2")), ("controllers", Some(&controllers))])
@@ -408,7 +407,7 @@ fn a_directory_of_another_cluster_is_refused() {
 fn a_node_without_a_cluster_stops_without_waiting_in_every_stage_of_its_start() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
-    let node = Node::new(&root.path().join("data"), "127.0.0.12");
+    let node = Node::new(&root.path().join("data"), 12);
     // Two controllers that never come.
     let controllers = format!(
         "{},2@127.0.0.12:1,3@127.0.0.12:2",
@@ -442,7 +441,7 @@ fn signals_that_reload_other_servers_do_not_end_a_node_even_while_it_reads_its_s
     let root = TempDir::new().unwrap();
     let config = root.path().join("quorate.toml");
     nix::unistd::mkfifo(&config, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let node = Node::new(&root.path().join("data"), "127.0.0.5");
+    let node = Node::new(&root.path().join("data"), 5);
     let mut command = node.command(&[("config", config.to_str())]);
     let mut process = Process(command.stderr(Stdio::null()).spawn().unwrap());
     let send_all = |process: &Process| {
@@ -475,10 +474,10 @@ fn signals_that_reload_other_servers_do_not_end_a_node_even_while_it_reads_its_s
 fn a_duplicate_exits_with_the_status_that_systemd_does_not_retry() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
-    let original = Node::new(&root.path().join("original"), "127.0.0.5");
+    let original = Node::new(&root.path().join("original"), 5);
     let process = runs(original.command(&[]));
 
-    let duplicate = Node::new(&root.path().join("duplicate"), "127.0.0.5");
+    let duplicate = Node::new(&root.path().join("duplicate"), 5);
     let change = [
         ("controllers", Some(&*original.flags["controllers"])),
         (
@@ -496,10 +495,11 @@ fn a_duplicate_exits_with_the_status_that_systemd_does_not_retry() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: writes to /dev/full")]
 fn exit_codes_are_the_same_where_stderr_takes_nothing() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
-    let node = Node::new(&root.path().join("data"), "127.0.0.10");
+    let node = Node::new(&root.path().join("data"), 10);
     let _taken = TcpListener::bind(&node.flags["listen"]).unwrap();
     let full = || Stdio::from(File::options().write(true).open("/dev/full").unwrap());
     let closed = || Stdio::from(pipe().unwrap().1);
@@ -523,14 +523,15 @@ fn exit_codes_are_the_same_where_stderr_takes_nothing() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: shrinks a pipe")]
 fn a_node_works_and_stops_while_nobody_reads_its_log() {
     let _machine = MachineLock::shared();
-    /// The smallest capacity of a pipe.
-    const PAGE: i32 = 4_096;
     let root = TempDir::new().unwrap();
-    let node = Node::new(&root.path().join("data"), "127.0.0.11");
+    let node = Node::new(&root.path().join("data"), 11);
     let (mut log, stderr) = pipe().unwrap();
-    fcntl(&stderr, FcntlArg::F_SETPIPE_SZ(PAGE)).unwrap();
+    // This is the smallest capacity.
+    #[cfg(target_os = "linux")]
+    nix::fcntl::fcntl(&stderr, nix::fcntl::F_SETPIPE_SZ(4_096)).unwrap();
     let mut command = node.command(&[("log-level", Some("debug"))]);
     let process = Process(command.stderr(stderr).spawn().unwrap());
     drop(command);

@@ -454,6 +454,22 @@ fn connections_come_from_one_crate() {
     assert_table("the list", &[], 0, &FINDINGS.connections, advice);
 }
 
+/// Such code would compile for macOS, and fail only when it runs there.
+#[test]
+fn only_one_crate_knows_the_operating_system() {
+    let mut paths = Vec::new();
+    for (path, text) in files(&[".rs"]) {
+        let is_product = path.starts_with("src/") && !path.contains("/tests");
+        let code = text.split("#[cfg(test)]").next().unwrap_or_default();
+        let is_specific = ["\"/proc", "\"/sys/", "target_os"].map(|word| code.contains(word));
+        if is_product && !path.starts_with("src/os/") && is_specific.contains(&true) {
+            paths.push(path);
+        }
+    }
+
+    assert!(paths.is_empty(), "move this to `quorate-os`: {paths:?}");
+}
+
 #[test]
 fn no_type_of_the_gateway_does_everything() {
     let all = FINDINGS.methods.iter();

@@ -27,7 +27,6 @@ use tokio::time::{Instant, interval};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint as Address};
 
-use crate::resources::raise_open_file_limit;
 use crate::steady::binary;
 
 const TOPIC: &str = "flooded";
@@ -146,7 +145,6 @@ async fn more_than_a_node_can_take_leaves_it_well() {
     let connections = by_tier(1_000, 3_000, 10_000);
     let consumers = by_tier(100, 300, 1_000);
     let seconds = by_tier(5, 8, 30);
-    raise_open_file_limit();
 
     let settings = settings(connections, consumers);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use cluster_tests::{Cluster, resident};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_types::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -55,10 +54,4 @@ pub fn io_bytes(cluster: &Cluster, name: &str) -> u64 {
 
 pub fn mebibytes(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
-}
-
-/// Lets this process open as many files as the system allows. The nodes that it starts afterward inherit the limit.
-pub fn raise_open_file_limit() {
-    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
 }

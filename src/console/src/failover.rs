@@ -14,6 +14,7 @@ use quorate_client::{Client, ClientError};
 use quorate_gateway::Caller;
 use quorate_insight::{IncidentKind, Insight, Subject};
 use quorate_macros::boxed;
+use quorate_os::SocketPath;
 use quorate_types::{NodeId, RaftIndex};
 use quorate_workload::{Fault, ProbeReport, WriteProbe};
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,7 @@ pub struct FailoverReport {
 /// Fails if nothing listens on the socket, or if there is no response within a minute.
 #[boxed]
 pub async fn send_to_dev(socket: &Path, action: &str) -> io::Result<String> {
-    let mut stream = UnixStream::connect(socket).await?;
+    let mut stream = UnixStream::connect(SocketPath::new(socket)?.as_path()).await?;
     stream.write_all(format!("{action}\n").as_bytes()).await?;
 
     let mut response = String::new();

@@ -25,17 +25,14 @@ const MAX_NODES: usize = 32;
 
 /// The resident memory of this process, in bytes.
 fn resident_memory() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes = line.and_then(|text| text.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kilobytes.unwrap_or_default() << 10
+    quorate_os::process_usage(std::process::id()).map_or(0, |usage| usage.resident_memory)
 }
 
 /// Identifies the disk that holds a directory. The boot ID is included because device numbers repeat across machines.
 fn disk_id(directory: &Path) -> Option<String> {
-    let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let machine = quorate_os::boot_id()?;
     let disk = fs::metadata(directory).ok()?.dev();
-    Some(format!("{}/{disk}", machine.trim()))
+    Some(format!("{machine}/{disk}"))
 }
 
 impl Insight {

@@ -327,9 +327,7 @@ fn lock(root: &Path) -> Result<Flock<File>, LogError> {
 }
 
 fn boot_id() -> BootId {
-    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let boot_id = quorate_os::boot_id().and_then(|text| text.parse().ok());
     // Without a boot ID, every start counts as a new boot, which is the safe assumption.
-    text.trim()
-        .parse()
-        .unwrap_or_else(|_| BootId::from(Uuid::new_v4()))
+    boot_id.unwrap_or_else(|| BootId::from(Uuid::new_v4()))
 }

@@ -168,6 +168,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        ignore = "needs Linux: expects a bound socket to refuse connections"
+    )]
     async fn a_refusal_from_before_a_restart_does_not_fail_a_later_call() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -36,7 +36,7 @@ pub use metrics::{OpenGauge, describe as describe_metrics};
 pub use node_server::{RuntimeChoice, serve_http2};
 pub use open_logins::{LoginWatch, OpenLogins};
 pub use peer::Peer;
-pub use ports::{free_ports, probe_port};
+pub use ports::{free_ports, is_port_in_use, loopback_host};
 pub use protocols::{accept, serve_http1};
 pub use quorate_auth::{SharedLimit, SharedPermit};
 pub use quota::{ConnectionQuota, Displaced, OpenConnection};

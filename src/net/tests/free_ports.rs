@@ -9,6 +9,10 @@ use quorate_net::free_ports;
 const HOST: &str = "127.0.0.77";
 
 #[test]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: binds a port next to a copy of the probe"
+)]
 fn a_free_port_can_be_used_while_another_thread_starts_processes() {
     let spawner = thread::spawn(|| {
         for _ in 0..200 {

@@ -61,6 +61,9 @@ impl Running {
 
 /// A free port, and the listener that keeps it reserved.
 pub(crate) fn reserve_port(host: &str) -> (std::net::TcpListener, Endpoint) {
+    // Every test with a node gets here first, and all of them share one process.
+    quorate_os::raise_open_file_limit().unwrap();
+
     let port = quorate_net::free_ports(host, 1).unwrap();
     let listener = std::net::TcpListener::bind((host, port)).unwrap();
     let endpoint = Endpoint {
@@ -74,7 +77,7 @@ pub(crate) fn reserve_port(host: &str) -> (std::net::TcpListener, Endpoint) {
 pub(crate) fn plan(count: u32) -> Vec<(NodeId, Endpoint, Endpoint)> {
     (1..=count)
         .map(|id| {
-            let host = format!("127.0.0.{}", 20 + id);
+            let host = quorate_net::loopback_host(20 + id);
             let (_reserved, client) = reserve_port(&host);
             let (_also_reserved, internal) = reserve_port(&host);
             (NodeId::new(id), client, internal)

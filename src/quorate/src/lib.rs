@@ -48,6 +48,9 @@ pub fn main() -> ExitCode {
         signals.unblock();
     }
 
+    // Clients of a large cluster need many connections too. A node warns if the limit stays too low.
+    let _unchanged = quorate_os::raise_open_file_limit();
+
     let mut log = match LogWriter::start(io::stderr()) {
         Ok(log) => log,
         Err(error) => {

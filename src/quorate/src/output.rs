@@ -35,9 +35,12 @@ pub async fn stdout_closed() {
     loop {
         ticker.tick().await;
         let stdout = io::stdout();
-        let mut poll_fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        // `poll` always reports errors and hang-ups, even with an empty event mask.
-        if poll(&mut poll_fds, PollTimeout::ZERO).is_ok_and(|ready_count| ready_count > 0) {
+        // macOS watches a descriptor only if some event is requested, so this requests one that never occurs. It also
+        // calls devices invalid, which must not count as closed.
+        let mut poll_fds = [PollFd::new(stdout.as_fd(), PollFlags::POLLRDBAND)];
+        let _no_events = poll(&mut poll_fds, PollTimeout::ZERO);
+        let events = poll_fds[0].revents().unwrap_or(PollFlags::empty());
+        if events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP) {
             return;
         }
     }

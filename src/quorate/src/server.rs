@@ -7,7 +7,6 @@ mod stop_signal;
 use std::io::Read;
 use std::pin::pin;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_config::{ConfigError, KEYS, Layers, NodeSettings, Resolved};
 use quorate_node::{Node, NodeError, NodeTools};
 use quorate_types::{Endpoint, format_bytes};
@@ -143,18 +142,13 @@ fn quoted(value: &str) -> String {
     }
 }
 
-/// Raises the limit on open files as far as the system allows. Warns if that is too low for `connections`.
-fn raise_file_limit(connections: usize) {
+/// Warns if the limit on open files is too low for `connections`.
+fn check_file_limit(connections: usize) {
     let required = BASE_OPEN_FILES + 3 * connections as u64;
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
-        return;
-    };
-    if soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_err() {
-        warn!(soft, hard, "cannot raise the open file limit");
-    }
-    if hard < required {
+    let limit = quorate_os::open_file_limit();
+    if limit < required {
         warn!(
-            hard,
+            limit,
             wanted = required,
             "the open file limit is too low for `max-connections`; raise the limit (LimitNOFILE \
              in systemd, ulimits in Docker, ulimit -n in a shell) or lower the setting"
@@ -208,7 +202,7 @@ pub(crate) async fn run(
     let what = format!("node {id} failed");
     let stop = stop_signal(log.clone())?;
     log_ignored_signals();
-    raise_file_limit(settings.max_connections);
+    check_file_limit(settings.max_connections);
     let advertised = [
         ("advertise", settings.advertise.clone()),
         ("internal-advertise", settings.internal_advertise.clone()),

@@ -23,19 +23,11 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::new("cannot install the Ctrl-C handler", error))
 }
 
-/// Whether this process was started with SIGHUP ignored. A handler would override that.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    // SIGHUP is signal 1, and therefore the lowest bit.
-    mask.is_none_or(|mask| mask & 1 == 1)
-}
-
 impl Stop {
     pub(crate) fn new() -> Result<Self, Failure> {
         let mut stop = Self::without_hangup()?;
-        if !is_hangup_ignored() {
+        // A handler would override `nohup`.
+        if !quorate_os::is_hangup_ignored() {
             stop.hangup = Some(listen(SignalKind::hangup())?);
         }
         Ok(stop)

@@ -40,8 +40,6 @@ const MAX_DIRECTORY_TRANSFERS: usize = 16;
 const THREADS: usize = 2;
 /// The maximum number of threads for requests to a directory, which block.
 const MAX_BLOCKING_THREADS: usize = 80;
-/// The nice value of those threads.
-const NICE: i32 = 5;
 
 type Client = Arc<DynObjectStore>;
 
@@ -225,10 +223,7 @@ impl Store {
             .worker_threads(THREADS)
             .max_blocking_threads(MAX_BLOCKING_THREADS)
             .thread_name("quorate-store")
-            .on_thread_start(|| {
-                // On Linux, this affects only the calling thread.
-                let _unchanged = rustix::process::setpriority_process(None, NICE);
-            })
+            .on_thread_start(quorate_os::lower_thread_priority)
             .enable_all()
             .build()?;
 

@@ -20,9 +20,8 @@ use std::thread::{self, Scope};
 use std::time::Instant;
 
 use crc_fast::CrcAlgorithm;
-use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::socket::{MsgFlags, recv};
-use nix::sys::time::TimeValLike;
+use nix::time::ClockId;
 use parking_lot::Mutex;
 use quorate_workload::Latencies;
 
@@ -74,7 +73,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let start = Instant::now();
-    let process_cpu_before = cpu(UsageWho::RUSAGE_SELF)?;
+    let process_cpu_before = cpu(ClockId::CLOCK_PROCESS_CPUTIME_ID)?;
     let producer_cpu_before = own_cpu()?;
     let latencies = thread::scope(|threads| {
         let followers = [&to_first, &to_second];
@@ -110,8 +109,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     })?;
 
     // The producer runs on this thread, so the CPU time of all other threads belongs to the nodes.
-    let nodes_cpu =
-        cpu(UsageWho::RUSAGE_SELF)? - process_cpu_before - (own_cpu()? - producer_cpu_before);
+    let nodes_cpu = cpu(ClockId::CLOCK_PROCESS_CPUTIME_ID)?
+        - process_cpu_before
+        - (own_cpu()? - producer_cpu_before);
     print_report(load, start, nodes_cpu, &latencies);
     Ok(())
 }
@@ -126,13 +126,12 @@ fn print_report(load: Load, start: Instant, cpu_seconds: f64, latencies: &Latenc
     println!("{report}");
 }
 
-fn cpu(who: UsageWho) -> io::Result<f64> {
-    let usage = getrusage(who)?;
-    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6)
+fn cpu(clock: ClockId) -> io::Result<f64> {
+    Ok(std::time::Duration::from(clock.now()?).as_secs_f64())
 }
 
 fn own_cpu() -> io::Result<f64> {
-    cpu(UsageWho::RUSAGE_THREAD)
+    cpu(ClockId::CLOCK_THREAD_CPUTIME_ID)
 }
 
 /// Creates a node's file. With `prefill`, fills it with zeros, so that the load overwrites existing blocks.

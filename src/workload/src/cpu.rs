@@ -1,21 +1,16 @@
 //! CPU time of this process and of the nodes, if they run on this machine.
 //!
-//! A node is identified as the `quorate` process that listens on the node's loopback address, using `/proc/net/tcp` and
-//! `/proc/PID/fd`. A proxy in front of a container is therefore not mistaken for the node. If any node is not found, or
-//! exits later, the CPU time of the nodes is unknown.
+//! A node is identified as the `quorate` process that listens on the node's loopback address. A proxy in front of a
+//! container is therefore not mistaken for the node. If any node is not found, or exits later, the CPU time of the nodes
+//! is unknown. That is always the case on macOS.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::net::{IpAddr, ToSocketAddrs};
-use std::path::Path;
+use std::net::ToSocketAddrs;
 use std::time::Duration;
 
 use nix::sys::resource::{UsageWho, getrusage};
-use nix::unistd::{SysconfVar, sysconf};
 use quorate_types::Endpoint;
 
-/// The state of a listening socket in `/proc/net/tcp`.
-const LISTENING: &str = "0A";
 /// The name of a node's process.
 const PROCESS_NAME: &str = "quorate";
 
@@ -73,92 +68,22 @@ fn own_cpu_time() -> Option<Duration> {
     Some(duration(usage.user_time())? + duration(usage.system_time())?)
 }
 
-/// The process's name and its CPU time in ticks, from `/proc/PID/stat`.
-fn parse_stat(text: &str) -> Option<(&str, u64)> {
-    let (before, after) = text.rsplit_once(')')?;
-    let (_, name) = before.split_once('(')?;
-    let mut fields = after.split_ascii_whitespace();
-    // utime and stime are fields 14 and 15 of the line, 12 and 13 after the name.
-    let user: u64 = fields.nth(11)?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((name, user + system))
-}
-
 fn process_cpu_time(pid: u32) -> Option<Duration> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, ticks) = parse_stat(&text)?;
-    let ticks_per_second = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?;
-    Some(Duration::from_micros(ticks * 1_000_000 / ticks_per_second))
+    quorate_os::process_usage(pid).map(|usage| usage.cpu_time)
 }
 
 fn find_listener(endpoint: &Endpoint) -> Option<u32> {
-    let mut addresses = (endpoint.host.as_str(), endpoint.port)
-        .to_socket_addrs()
-        .ok()?;
-    if !addresses.all(|address| address.ip().is_loopback()) {
+    let addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs();
+    let addresses: Vec<_> = addresses.ok()?.collect();
+    if !addresses.iter().all(|address| address.ip().is_loopback()) {
         return None;
     }
-
-    let mut inodes = BTreeSet::new();
-    for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
-        let text = fs::read_to_string(table).unwrap_or_default();
-        inodes.extend(listening_sockets(&text, endpoint));
-    }
-    let links: BTreeSet<String> = inodes
-        .iter()
-        .map(|inode| format!("socket:[{inode}]"))
-        .collect();
-
-    fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
-        let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-        let text = fs::read_to_string(entry.path().join("stat")).ok()?;
-        let is_node = parse_stat(&text)?.0.starts_with(PROCESS_NAME);
-        (is_node && has_open_socket(&entry.path().join("fd"), &links)).then_some(pid)
-    })
-}
-
-fn has_open_socket(directory: &Path, links: &BTreeSet<String>) -> bool {
-    let Ok(fds) = fs::read_dir(directory) else {
-        return false;
-    };
-    fds.flatten()
-        .filter_map(|fd| fs::read_link(fd.path()).ok())
-        .any(|link| link.to_str().is_some_and(|text| links.contains(text)))
-}
-
-/// The inodes of sockets that listen on an endpoint's port, at its address or at all addresses.
-fn listening_sockets(table: &str, endpoint: &Endpoint) -> Vec<String> {
-    let port = format!("{:04X}", endpoint.port);
-    // The kernel prints addresses in the machine's byte order.
-    let address = match endpoint.host.parse() {
-        Ok(IpAddr::V4(ip)) => Some(format!("{:08X}", u32::from_ne_bytes(ip.octets()))),
-        _ => None,
-    };
-
-    let matches = |local: &str| {
-        local.split_once(':').is_some_and(|(host, number)| {
-            let is_wildcard = host.bytes().all(|byte| byte == b'0');
-            let is_same_host = address.as_deref().is_none_or(|address| address == host);
-            number == port && (is_wildcard || is_same_host)
-        })
-    };
-
-    let lines = table.lines().skip(1);
-    lines
-        .filter_map(|line| {
-            let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-            let local = fields.get(1)?;
-            let state = fields.get(3)?;
-            let inode = fields.get(9)?;
-            (*state == LISTENING && matches(local)).then(|| (*inode).to_owned())
-        })
-        .collect()
+    quorate_os::find_listener(PROCESS_NAME, &addresses)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::net::TcpListener;
 
     #[test]
     fn the_cpu_time_of_this_process_rises_with_work() {
@@ -174,26 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_name_with_spaces_and_brackets_does_not_shift_the_fields() {
-        let line = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 300 45 0 0 20";
-        assert_eq!(parse_stat(line), Some(("a) b (c", 345)));
-    }
-
-    #[test]
-    fn a_listening_socket_is_found_but_another_program_is_no_node() {
-        let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = Endpoint {
-            host: "127.0.0.1".into(),
-            port: socket.local_addr().unwrap().port(),
-        };
-        let table = fs::read_to_string("/proc/net/tcp").unwrap();
-        assert_eq!(listening_sockets(&table, &endpoint).len(), 1);
-        let elsewhere = Endpoint {
-            host: "127.0.0.2".into(),
-            ..endpoint.clone()
-        };
-        assert!(listening_sockets(&table, &elsewhere).is_empty());
-        assert!(process_cpu_time(std::process::id()).is_some());
+    fn a_node_on_another_machine_has_no_process() {
         let far = Endpoint {
             host: "192.0.2.1".into(),
             port: 1,

@@ -71,7 +71,6 @@ fn plausible(value: &Value, bytes: f64) {
     let latencies = names.map(|name| number(value, name));
     assert!(latencies[0] > 0.0 && latencies.is_sorted(), "{value}");
     assert!(number(value, "cpu_seconds") > 0.0);
-    assert!(number(value, "nodes_cpu_seconds") >= 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,6 +82,8 @@ async fn every_load_runs_and_tells_plausible_figures() {
     let closed_loop = ["produce", "--records", "20000", "--warm-up", "300ms"];
     let value = bench(&cluster, &closed_loop).await;
     plausible(&value, 100.0);
+    let finds_nodes = cfg!(target_os = "linux");
+    assert_eq!(value["nodes_cpu_seconds"].is_number(), finds_nodes);
     assert!(number(&value, "warm_up_records") > 0.0);
     assert!(value["behind_ms"].is_null());
     assert_eq!(value["settings"]["loop"], "closed");

@@ -215,9 +215,10 @@ async fn the_next_one_removes_what_a_killed_one_has_left() {
 async fn a_closed_terminal_stops_it_and_removes_its_data() {
     let notes = TempDir::new().unwrap();
     let port = base_port().to_string();
-    // The tests themselves may run under `nohup`.
-    let mut process = Command::new("env")
-        .args(["--default-signal=HUP", BINARY, "dev", "--nodes", "1"])
+    // The tests themselves may run under `nohup`, and only GNU `env` can undo that.
+    let mut process = Command::new("perl")
+        .args(["-e", "$SIG{HUP} = 'DEFAULT'; exec @ARGV"])
+        .args([BINARY, "dev", "--nodes", "1"])
         .args(["--base-port", &port])
         .env("TMPDIR", notes.path())
         .stdout(Stdio::piped())

@@ -49,8 +49,8 @@ impl Mount {
     }
 
     fn available(&self) -> u64 {
-        let stat = nix::sys::statvfs::statvfs(&self.0).unwrap();
-        stat.blocks_available() * stat.fragment_size()
+        let root = std::fs::File::open(&self.0).unwrap();
+        quorate_os::capacity(&root).unwrap().free
     }
 }
 

@@ -38,15 +38,11 @@ const TOPICS: [&str; 2] = [EVENTS, STATE];
 
 fn tar(action: &str, archive: &Path, directory: &Path, names: &[&str]) {
     let mut command = Command::new("tar");
-    command.args([
-        action,
-        "--gzip",
-        "--sparse",
-        "--no-same-owner",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-    ]);
+    command.args([action, "--gzip", "--no-same-owner", "--numeric-owner"]);
+    if action == "--create" {
+        // Only GNU tar has these options.
+        command.args(["--sparse", "--owner=0", "--group=0"]);
+    }
     command
         .arg("--file")
         .arg(archive)

@@ -108,6 +108,10 @@ impl StalledRestart {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: cuts the network between two nodes"
+)]
 async fn readiness_and_the_next_shutdown_wait_until_a_restarted_node_is_in_sync() {
     let mut test = StalledRestart::begin("2m").await;
     let leader = test.leader;

@@ -22,6 +22,10 @@ const HELD_BACK: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: delays the network between nodes"
+)]
 async fn a_new_user_logs_in_at_any_node_at_once() {
     let flags = ["--broker-session-timeout", "12s"];
     let (cluster, network) =

@@ -9,7 +9,6 @@ use cluster_tests::store::{
     write_records,
 };
 use cluster_tests::{Cluster, eventually, metric, ready};
-use nix::sys::statvfs::statvfs;
 use quorate_client::Detail;
 use quorate_proto::v1;
 use quorate_types::NodeId;
@@ -55,8 +54,8 @@ async fn wait_for_remote_log(
 #[tokio::test]
 async fn almost_full_disks_upload_early_and_give_up_their_active_segments() {
     // A disk is almost full if one to two reserves are free.
-    let disk = statvfs(&std::env::temp_dir()).unwrap();
-    let reserve = disk.blocks_available() * disk.fragment_size() / 10 * 7;
+    let disk = quorate_os::capacity(&std::fs::File::open(std::env::temp_dir()).unwrap()).unwrap();
+    let reserve = disk.free / 10 * 7;
     let flag = format!("--disk-reserve={reserve}");
     let cluster = TieredCluster::start(&binary(), 3, &[&flag]).await;
     cluster.set("store-interval", "1h").await;

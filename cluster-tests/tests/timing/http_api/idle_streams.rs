@@ -7,7 +7,7 @@ use cluster_tests::{MachineLock, by_tier, record_duration, record_figure};
 use tokio::time::sleep;
 
 use super::setup::{PARTITIONS, TOPIC, start};
-use crate::resources::{measure_cpu, mebibytes, memory, raise_open_file_limit};
+use crate::resources::{measure_cpu, mebibytes, memory};
 
 const STREAMS: usize = 2_000;
 /// The budget of a stream and of its connection in bytes (`deploy/manual/sizing.md`).
@@ -18,7 +18,6 @@ async fn idle_event_streams_keep_following() {
     let _machine = MachineLock::exclusive();
     // The longest window covers two keep-alive comments.
     let window = Duration::from_secs(by_tier(2, 4, 30));
-    raise_open_file_limit();
 
     let cluster = start().await;
     let nodes = cluster.processes.addresses();

@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 use tonic::{Code, Status};
 
-use crate::resources::raise_open_file_limit;
 use crate::steady::binary;
 
 const TOPIC: &str = "unread";
@@ -108,7 +107,6 @@ async fn why_ended(mut call: Subscription) -> Status {
 async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
     let _machine = MachineLock::exclusive();
     let calls: usize = by_tier(150, 300, 1_000);
-    raise_open_file_limit();
 
     let settings = settings(calls);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use cluster_tests::{
     Cluster, GapStats, MachineLock, by_tier, eventually, metric, record_duration, record_figure,
 };
-use nix::sys::stat::{major, minor};
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::NodeId;
+use rustix::fs::{major, minor};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep};
 use tonic::transport::Channel;
@@ -134,7 +133,7 @@ async fn record_memory(cluster: &Cluster, initial: Vec<u64>) -> f64 {
 /// process is several times too high, because the kernel charges it a whole folio of the page cache for each small write.
 fn disk_writes(cluster: &Cluster) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
-    let device = std::fs::metadata(cluster.processes.directory()).ok()?.dev();
+    let device = rustix::fs::stat(cluster.processes.directory()).ok()?.st_dev;
     let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
     let statistics = std::fs::read_to_string(path).ok()?;
     let sectors: u64 = statistics.split_whitespace().nth(6)?.parse().ok()?;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cluster_tests::{Cluster, MachineLock, by_tier, record_figure};
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use tokio::time::sleep;
 
 use super::measurement::record_latency;
@@ -32,7 +31,7 @@ fn evict(paths: &[PathBuf]) {
         let file = File::open(path).unwrap();
         // Dirty pages would stay.
         file.sync_data().unwrap();
-        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
+        quorate_os::forget_cached(&file, file.metadata().unwrap().len());
     }
 }
 

@@ -46,9 +46,6 @@ const SLOW_BLOCK: Duration = Duration::from_secs(1);
 /// How often a pause is interrupted to check whether the node is stopping.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The `nice` value of compaction threads, which gives them about a quarter of a busy CPU.
-const NICE: i32 = 5;
-
 /// How long a pass pauses after working for `work`, if `passes` passes are running. Together, they then use no more of
 /// the disk and the CPU than a single pass would.
 fn pause_time(work: Duration, passes: usize) -> Duration {
@@ -70,8 +67,7 @@ fn pause(mut time: Duration, has_stopped: &AtomicBool) {
 /// The operating system's error if the thread cannot be started.
 fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let run = || {
-        // On Linux, this affects only the calling thread.
-        let _unchanged = rustix::process::nice(NICE);
+        quorate_os::lower_thread_priority();
         work()
     };
     thread::scope(|threads| {

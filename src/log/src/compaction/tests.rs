@@ -497,6 +497,7 @@ fn open_deleted_files(root: &TempDir) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
 fn replaced_and_deleted_segments_are_closed_at_once() {
     let root = TempDir::new().unwrap();
     let (mut log, _) = open(&root, AFTER_KILL);
@@ -531,6 +532,7 @@ fn append_large_segments(log: &mut PartitionLog<OsDir>, keys: &[u8]) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
 fn the_copy_of_an_unchanged_segment_is_freed_gradually() {
     let root = TempDir::new().unwrap();
     let (mut log, _) = open(&root, AFTER_KILL);

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::sys::statvfs::fstatvfs;
 use parking_lot::{Mutex, MutexGuard};
+use quorate_os::Capacity;
 use quorate_types::ByteSize;
 use tracing::warn;
 
@@ -177,13 +177,10 @@ impl DiskSpace {
 
     /// Measures the disk; `None` if the file system does not report its size.
     pub fn measure(&self) -> Option<Space> {
-        let stat = fstatvfs(self.root.as_deref()?).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
-        let size = bytes(stat.blocks());
-        // File systems in user space may report zeros.
+        let Capacity { size, free } = quorate_os::capacity(self.root.as_deref()?).ok()?;
         (size > 0).then(|| Space {
             size,
-            free: bytes(stat.blocks_available()),
+            free,
             reserve: self.state.lock().reserve.unwrap_or(default_reserve(size)),
         })
     }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::errno::Errno;
-use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
@@ -24,8 +23,7 @@ const LIMIT_PERCENT: usize = 60;
 
 /// How many files the process may have open.
 pub(crate) fn open_file_limit() -> usize {
-    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-    usize::try_from(limit).unwrap_or(usize::MAX)
+    usize::try_from(quorate_os::open_file_limit()).unwrap_or(usize::MAX)
 }
 
 /// The open files without unsynced content.
@@ -219,6 +217,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
     fn only_files_with_unsynced_content_stay_open() {
         let root = tempfile::tempdir().unwrap();
         let files = Arc::new(OpenFiles::new(MOST));

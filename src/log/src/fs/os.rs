@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -40,7 +39,7 @@ impl OsDir {
         let root = path.into();
         let root_file = File::open(&root).ok().map(Arc::new);
         let space = Arc::new(DiskSpace::new(root_file.clone()));
-        let syncfs_root = root_file.filter(|root| is_syncfs_reliable(root));
+        let syncfs_root = root_file.filter(|root| quorate_os::is_syncfs_reliable(root));
         Self {
             root,
             syncfs_root: Arc::new(Mutex::new(syncfs_root)),
@@ -64,43 +63,13 @@ impl OsDir {
     }
 }
 
-/// Whether `syncfs` makes the file system of `root` durable and reports errors. On others, such as those in user space,
-/// it returns successfully without having synced anything.
-fn is_syncfs_reliable(root: &File) -> bool {
-    use nix::sys::statfs::{
-        BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, fstatfs,
-    };
+/// Whether writing all unsynced data of the machine would take longer than syncing this many files. It would also keep
+/// the disk busy while other flushes wait.
+fn is_much_unsynced_data(bytes: u64, files: usize) -> bool {
+    const BASE_BYTES: u64 = 16 << 20;
+    const BYTES_PER_FILE: u64 = 128 << 10;
 
-    let reliable = [
-        EXT4_SUPER_MAGIC,
-        XFS_SUPER_MAGIC,
-        BTRFS_SUPER_MAGIC,
-        TMPFS_MAGIC,
-    ];
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    syncfs_reports_errors(&release)
-        && fstatfs(root).is_ok_and(|stat| reliable.contains(&stat.filesystem_type()))
-}
-
-/// Whether `syncfs` reports all errors in this version of Linux, such as `6.1.0-13-amd64`. It has reported failed writes
-/// since 5.8, but a failed commit of the file system only since 5.17.
-fn syncfs_reports_errors(release: &str) -> bool {
-    let mut numbers = release
-        .split(|character: char| !character.is_ascii_digit())
-        .map(|number| number.parse::<u32>().ok());
-    let version = numbers.next().flatten().zip(numbers.next().flatten());
-    version >= Some((5, 17))
-}
-
-/// Whether the machine has so much unsynced data, according to the text of `/proc/meminfo`, that writing all of it would
-/// take longer than syncing this many files. It would also keep the disk busy while other flushes wait.
-fn has_much_unsynced_data(meminfo: &str, files: usize) -> bool {
-    const BASE_KIB: usize = 16 << 10;
-    const KIB_PER_FILE: usize = 128;
-
-    let dirty = meminfo.lines().find_map(|line| line.strip_prefix("Dirty:"));
-    let kib = dirty.and_then(|text| text.split_whitespace().next()?.parse().ok());
-    kib > Some(BASE_KIB + KIB_PER_FILE * files)
+    bytes > BASE_BYTES + BYTES_PER_FILE * files as u64
 }
 
 /// Adds the path to an I/O error.
@@ -167,13 +136,13 @@ impl Dir for OsDir {
         let Some(root) = &*syncfs_root else {
             return false;
         };
-        let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        if has_much_unsynced_data(&meminfo, files.len()) {
+        let unsynced_bytes = quorate_os::unsynced_bytes().unwrap_or_default();
+        if is_much_unsynced_data(unsynced_bytes, files.len()) {
             return false;
         }
 
         let sync = self.files.begin_sync();
-        if let Err(error) = nix::unistd::syncfs(root) {
+        if let Err(error) = quorate_os::syncfs(root) {
             warn!(%error, "syncfs has failed, so each file is synced separately from now on");
             *syncfs_root = None;
             return false;
@@ -242,10 +211,8 @@ impl DirFile for OsFile {
     }
 
     fn forget_cached(&self, bytes: u64) {
-        // For `posix_fadvise`, a length of 0 means the whole file.
-        if let (Ok(file), Ok(length @ 1..)) = (self.0.get(), bytes.try_into()) {
-            // This is only a hint, so errors do not matter.
-            let _result = posix_fadvise(&*file, 0, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        if let Ok(file) = self.0.get() {
+            quorate_os::forget_cached(&file, bytes);
         }
     }
 
@@ -397,31 +364,12 @@ impl<F: DirFile> DirFile for SlowFile<F> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
     use super::*;
 
     #[test]
-    fn syncfs_is_not_used_on_kernels_that_hide_its_errors() {
-        for release in ["5.17.0", "5.19.0-91-generic", "6.1-rc1", "10.0\n"] {
-            assert!(syncfs_reports_errors(release), "{release}");
-        }
-        for release in ["5.8.19", "4.18.0-553.el8", "6", ""] {
-            assert!(!syncfs_reports_errors(release), "{release}");
-        }
-    }
-
-    #[test]
-    fn syncfs_is_not_used_on_an_unknown_file_system() {
-        assert!(!OsDir::new("/proc").sync_all(&[]));
-    }
-
-    #[test]
     fn syncfs_is_not_used_if_it_would_write_much_more_than_the_files() {
-        let meminfo =
-            "MemTotal:       24000000 kB\nDirty:            100000 kB\nWriteback:  0 kB\n";
-        assert!(has_much_unsynced_data(meminfo, 24));
-        assert!(!has_much_unsynced_data(meminfo, 1_000));
-        assert!(!has_much_unsynced_data("", 24));
+        assert!(is_much_unsynced_data(100 << 20, 24));
+        assert!(!is_much_unsynced_data(100 << 20, 1_000));
     }
 }

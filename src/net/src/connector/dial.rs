@@ -113,6 +113,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        ignore = "needs Linux: fills a backlog of zero"
+    )]
     async fn a_silent_address_does_not_hide_the_next_one() {
         // The kernel ignores further attempts while the backlog is full.
         let socket = TcpSocket::new_v4().unwrap();

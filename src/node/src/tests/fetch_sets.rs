@@ -212,6 +212,7 @@ async fn an_error_of_one_partition_is_answered_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reads /proc")]
 async fn an_idle_fetch_set_keeps_no_file_of_a_removed_replica_open() {
     let topic = Topic::new().await;
     topic.write(0).await;

@@ -172,7 +172,7 @@ pub(crate) async fn start_kafka_with(
     change: impl Fn(&mut NodeSettings),
 ) -> (Vec<Running>, Endpoint, uuid::Uuid) {
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let running = start_with(&plan, root, |settings| {
         settings.kafka_listeners = vec![listener(&at)];

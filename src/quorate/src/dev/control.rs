@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use quorate_os::SocketPath;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -63,7 +64,7 @@ pub(crate) fn listen(directory: &Path) -> io::Result<UnixListener> {
     let path = socket(directory);
     // A killed process may have left its socket behind. It cannot belong to a live process, which would hold the lock.
     let _ = fs::remove_file(&path);
-    let listener = UnixListener::bind(&path)?;
+    let listener = UnixListener::bind(SocketPath::new(&path)?.as_path())?;
 
     // Any process that connects can kill the nodes.
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
@@ -87,7 +88,8 @@ pub(crate) async fn answer(mut stream: UnixStream, text: &str) -> io::Result<()>
 
 /// Whether a `quorate dev` runs in this directory.
 pub(crate) fn is_running(directory: &Path) -> bool {
-    std::os::unix::net::UnixStream::connect(socket(directory)).is_ok()
+    let path = SocketPath::new(&socket(directory));
+    path.is_ok_and(|path| std::os::unix::net::UnixStream::connect(path.as_path()).is_ok())
 }
 
 /// Sends an action to the `quorate dev` in `directory`, and returns the text of its [`answer`].
@@ -103,4 +105,27 @@ pub(crate) async fn send(directory: &Path, action: &str) -> io::Result<String> {
         }
         _ => error,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_data_directory_may_be_too_long_for_the_address_of_a_socket() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("long".repeat(30));
+        let _lock = lock(&directory).unwrap();
+        let listener = listen(&directory).unwrap();
+
+        let echo = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            let (action, stream) = receive(stream).await.unwrap();
+            answer(stream, &action).await.unwrap();
+        };
+        let (response, ()) = tokio::join!(send(&directory, "kill 2"), echo);
+
+        assert_eq!(response.unwrap(), "kill 2");
+        assert!(is_running(&directory));
+    }
 }

@@ -34,11 +34,19 @@ const KAFKA_PORT: u32 = 9092;
 /// Each port has a socket that is bound but does not listen. The kernel skips such ports when it picks one for port 0 or
 /// for an outgoing connection, also while the node is down. The node can still listen on its port, because both sockets
 /// have `SO_REUSEADDR`.
+///
+/// On macOS, which cannot reserve ports, they come from a range that the kernel does not use.
 #[derive(Default)]
 pub(crate) struct ReservedPorts(Vec<TcpSocket>);
 
 impl ReservedPorts {
     fn reserve(&mut self) -> io::Result<Endpoint> {
+        if !quorate_os::CAN_RESERVE_PORTS {
+            let host = Ipv4Addr::LOCALHOST.to_string();
+            let port = quorate_net::free_ports(&host, 1)?;
+            return Ok(Endpoint { host, port });
+        }
+
         let socket = TcpSocket::new_v4()?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         // If this were set before `bind`, some kernels could choose a port that another cluster has reserved.
@@ -136,13 +144,7 @@ impl NodePlan {
     pub fn on_free_ports(count: u32) -> io::Result<Vec<Self>> {
         (1..=count)
             .map(|number| {
-                let own_host = format!("127.0.0.{}", number + 1);
-                let host = if quorate_net::probe_port(&own_host, 0).is_ok() {
-                    own_host
-                } else {
-                    "127.0.0.1".to_owned()
-                };
-
+                let host = quorate_net::loopback_host(number + 1);
                 let first_port = quorate_net::free_ports(&host, 3)?;
                 let endpoint = |port| Endpoint {
                     host: host.clone(),
@@ -158,8 +160,7 @@ impl NodePlan {
 }
 
 fn is_in_use(address: &Endpoint) -> bool {
-    quorate_net::probe_port(&address.host, address.port)
-        .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    quorate_net::is_port_in_use(&address.host, address.port)
 }
 
 /// The value of `--controllers` for these nodes: the first 1, 3 or 5 of them.
@@ -212,6 +213,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: reserves a port")]
     fn a_reserved_port_accepts_a_node_and_stays_reserved_without_it() {
         let mut ports = ReservedPorts::default();
         let port = ports.reserve().unwrap().port;

@@ -100,6 +100,9 @@ fn listen(address: SocketAddr) -> TcpListener {
 }
 
 fn free_address() -> SocketAddr {
+    // Every test with members gets here first, and all of them share one process.
+    quorate_os::raise_open_file_limit().unwrap();
+
     let port = quorate_net::free_ports("127.0.0.1", 1).unwrap();
     SocketAddr::from(([127, 0, 0, 1], port))
 }

@@ -55,7 +55,7 @@ impl Name {
 }
 
 fn free_address() -> Endpoint {
-    reserve_port("127.0.0.21").1
+    reserve_port(&quorate_net::loopback_host(21)).1
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

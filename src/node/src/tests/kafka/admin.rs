@@ -178,7 +178,7 @@ async fn topics_inherit_the_defaults_of_all_brokers() {
     const DEFAULT: &str = "log.retention.ms";
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let running = start_with(&plan, root.path(), |settings| {
         settings.kafka_listeners = vec![listener(&at)];
@@ -261,7 +261,7 @@ async fn throttles_read_back_and_leave_move_bytes_alone() {
     const LOG_DIRS_RATE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let running = start_with(&plan, root.path(), |settings| {
         settings.kafka_listeners = vec![listener(&at)];
@@ -418,7 +418,7 @@ async fn requests_for_topics_and_the_cluster_get_kafkas_answers() {
 async fn a_move_to_a_broker_that_is_down_waits_for_it() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);
-    let (reserved, at) = reserve_port("127.0.0.22");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(22));
     drop(reserved);
     let mut running = start_with(&plan, root.path(), |settings: &mut NodeSettings| {
         let is_first = settings.node_id == plan[0].0;

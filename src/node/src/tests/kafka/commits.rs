@@ -19,7 +19,7 @@ use crate::tests::{
 async fn an_end_of_the_log_can_be_committed_and_a_wrong_offset_refuses_only_itself() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let running = start_with(&plan, root.path(), |settings| {
         settings.kafka_listeners = vec![listener(&at)];

@@ -75,7 +75,7 @@ async fn a_group_at_the_highest_limit_is_replicated() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);
     let addresses = [(); 3]
-        .map(|()| reserve_port("127.0.0.23"))
+        .map(|()| reserve_port(&quorate_net::loopback_host(23)))
         .map(|(_, at)| at);
     let max_bytes = usize::try_from(MAX_GROUP_BYTES).unwrap();
     let running = start_with(&plan, root.path(), |settings: &mut NodeSettings| {

@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::tests::kafka::{KafkaClient, listener, text};
 use crate::tests::{DEADLINE, Running, eventually, plan, reserve_port, start_with, stop};
 
-const HOST: &str = "127.0.0.21";
+const HOST: &str = "127.0.0.1";
 const ITERATIONS: u32 = 4_096;
 
 /// One node with security on. It also serves plaintext, and has the super user `root` with the password `root`.

@@ -163,7 +163,7 @@ async fn read_and_commit(client: &mut KafkaClient) {
 async fn a_running_group_shows_its_partitions_and_gives_up_offsets_of_topics_it_does_not_read() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let running = start_with(&plan, root.path(), |settings| {
         settings.kafka_listeners = vec![listener(&at)];

@@ -160,7 +160,7 @@ async fn markers_and_aborted_records_at_the_end_are_no_lag() {
 async fn responses_have_the_epochs_and_watermarks_that_kafka_sends() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
-    let (reserved, at) = reserve_port("127.0.0.21");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(21));
     drop(reserved);
     let start = || {
         start_with(&plan, root.path(), |settings| {

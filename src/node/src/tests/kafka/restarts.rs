@@ -29,8 +29,9 @@ async fn racks(client: &mut KafkaClient) -> Vec<(i32, String)> {
 async fn a_broker_that_restarts_keeps_its_rack() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);
-    let (reserved, ports): (Vec<_>, Vec<Endpoint>) =
-        (1..=3).map(|_| reserve_port("127.0.0.21")).unzip();
+    let (reserved, ports): (Vec<_>, Vec<Endpoint>) = (1..=3)
+        .map(|_| reserve_port(&quorate_net::loopback_host(21)))
+        .unzip();
     drop(reserved);
     let mut running = start_with(&plan, root.path(), |settings| {
         let id = settings.node_id.get();
@@ -116,7 +117,7 @@ async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
         start: 1,
         random: 1,
     };
-    let (_silent, address) = reserve_port("127.0.0.22");
+    let (_silent, address) = reserve_port(&quorate_net::loopback_host(22));
     let register = Command::RegisterBroker(RegisterBroker::new(
         node,
         DirectoryId::from_bytes([9; 16]),
@@ -160,7 +161,7 @@ async fn a_crashed_broker_stays_listed_only_where_librdkafka_asks_for_leaders() 
         .unwrap()
         .listeners
         .clone();
-    let (_silent, address) = reserve_port("127.0.0.22");
+    let (_silent, address) = reserve_port(&quorate_net::loopback_host(22));
     for (id, cause) in [(8, PROCESS_GONE), (9, VANISHED)] {
         let node = NodeId::new(id.into());
         let life = Incarnation {

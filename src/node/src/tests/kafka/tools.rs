@@ -190,7 +190,7 @@ async fn elections(client: &mut KafkaClient) {
 async fn an_election_returns_a_leadership_to_the_first_replica() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);
-    let (reserved, at) = reserve_port("127.0.0.22");
+    let (reserved, at) = reserve_port(&quorate_net::loopback_host(22));
     drop(reserved);
     let with_kafka = |settings: &mut NodeSettings| {
         let is_first = settings.node_id == plan[0].0;

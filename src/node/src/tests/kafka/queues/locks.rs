@@ -202,6 +202,10 @@ async fn a_connection_is_closed_as_idle_only_without_locks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(
+    not(target_os = "linux"),
+    ignore = "needs Linux: connects from a second address"
+)]
 async fn the_connection_limit_displaces_no_busy_worker() {
     const LIMIT: usize = 6;
     let node = QueueNode::start(|settings| settings.max_connections = LIMIT).await;
