@@ -1,6 +1,7 @@
 //! The names in a directory: as processes see them, as they are on the disk, and the changes between.
 //!
-//! Only a sync of the directory makes a new, renamed or removed name durable. A rename is atomic.
+//! Only a sync of the directory makes a new, renamed or removed name durable. A rename is atomic. Names keep their
+//! case, but are compared without it, as on macOS.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -44,8 +45,15 @@ fn apply(entries: &mut Entries, edit: &Edit) {
 }
 
 impl Names {
+    /// The name of the entry that equals `name` except for case, or `name` itself if there is none.
+    fn stored_name(&self, name: &OsStr) -> OsString {
+        let mut names = self.now.keys().map(OsString::as_os_str);
+        let stored_name = names.find(|stored| stored.eq_ignore_ascii_case(name));
+        stored_name.unwrap_or(name).to_owned()
+    }
+
     pub(super) fn get(&self, name: &OsStr) -> Option<u64> {
-        self.now.get(name).copied()
+        self.now.get(&self.stored_name(name)).copied()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -61,13 +69,17 @@ impl Names {
     }
 
     pub(super) fn remove(&mut self, name: &OsStr) {
-        self.edit(Edit::Remove(name.to_owned()));
+        self.edit(Edit::Remove(self.stored_name(name)));
     }
 
     /// Replaces the entry with the new name, if there is one.
     pub(super) fn rename(&mut self, from: &OsStr, to: &OsStr) -> Option<()> {
         let number = self.get(from)?;
-        self.edit(Edit::Rename(from.to_owned(), to.to_owned(), number));
+        self.edit(Edit::Rename(
+            self.stored_name(from),
+            self.stored_name(to),
+            number,
+        ));
         Some(())
     }
 

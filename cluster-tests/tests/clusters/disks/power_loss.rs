@@ -44,9 +44,9 @@ async fn make_topic(client: &Client, durability: &str) {
     made.unwrap();
 }
 
-fn write_after(client: &Client, last: u64) -> Writer {
+fn write_after(client: &Client, topic: &str, last: u64) -> Writer {
     let options = WriterOptions {
-        topic: TOPIC.to_owned(),
+        topic: topic.to_owned(),
         partitions: PARTITIONS,
         keys: 60,
         records: 8,
@@ -96,6 +96,41 @@ async fn no_unclean_election(client: &Client) {
     assert!(seen > 0, "a start makes events");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and FUSE"]
+async fn topics_that_differ_only_in_case_share_no_files() {
+    let _machine = MachineLock::exclusive();
+    let mut random = StdRng::seed_from_u64(seed());
+    let mut cluster = PowerCluster::start(binary(), &mut random).await;
+    let directory = cluster.processes.directory();
+    assert!(directory.join("node-1/META.PROPERTIES").exists());
+
+    // Each topic gets other record numbers, so that a record in the wrong topic is noticed.
+    let mut histories = Vec::new();
+    for (topic, last) in [("Orders", 0), ("orders", 1_000_000)] {
+        let client = &cluster.client;
+        let created = client.create_topic(topic, PARTITIONS, 3, BTreeMap::new());
+        created.await.unwrap();
+        let writer = write_after(client, topic, last);
+        acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
+        histories.push(writer.finish().await.unwrap());
+    }
+
+    cluster.lose_power(true, &mut random);
+    cluster.power_on(&mut random);
+    cluster.all_active().await;
+    cluster.has_all_of(&histories[0], "Orders").await;
+    cluster.has_all_of(&histories[1], "orders").await;
+
+    cluster.client.delete_topic("Orders").await.unwrap();
+    cluster.lose_power(true, &mut random);
+    cluster.power_on(&mut random);
+    cluster.all_active().await;
+    cluster.all_in_sync("orders").await;
+    cluster.has_all_of(&histories[1], "orders").await;
+    no_unclean_election(&cluster.client).await;
+}
+
 /// The log end offset of each partition.
 async fn ends(client: &Client) -> BTreeMap<u32, i64> {
     eventually("every high watermark", || async {
@@ -124,7 +159,7 @@ async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
         let last = all.last().map_or(0, |sent| sent.number);
         let sync = Duration::from_millis(SYNCS[random.random_range(0..SYNCS.len())]);
         cluster.set_sync_time(sync);
-        let writer = write_after(&cluster.client, last);
+        let writer = write_after(&cluster.client, TOPIC, last);
         acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
         tokio::time::sleep(Duration::from_millis(random.random_range(LOAD))).await;
         // One power loss in four loses all unsynced data.
@@ -197,7 +232,7 @@ async fn lost_at(durability: &str, before: impl FnOnce(&mut PowerCluster)) -> us
     let mut cluster = PowerCluster::start(binary(), &mut random).await;
     make_topic(&cluster.client, durability).await;
     whole_and_never_without_isr(&cluster).await;
-    let writer = write_after(&cluster.client, 0);
+    let writer = write_after(&cluster.client, TOPIC, 0);
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
     before(&mut cluster);
     // What is acknowledged then was written after that.
