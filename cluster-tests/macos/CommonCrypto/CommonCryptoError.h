@@ -1,0 +1,2 @@
+/* Zig lacks this header of Apple's SDK. This is the part that mimalloc uses. */
+enum { kCCSuccess = 0 };
