@@ -150,6 +150,15 @@ create_conda_environment() {
     fi
 }
 
+# download_jars DIRECTORY POM
+download_jars() {
+    if ! cmp -s "$2" "$1/installed.xml"; then
+        rm -rf "$1"
+        mvn --quiet --batch-mode --file "$2" dependency:copy-dependencies "-DoutputDirectory=$1"
+        cp "$2" "$1/installed.xml"
+    fi
+}
+
 # start_docker LOG: starts a Docker engine unless one is running. The caller must run stop_docker when it exits.
 start_docker() {
     if docker info >/dev/null 2>&1; then
@@ -310,11 +319,7 @@ prepare_kafka_python() {
 
 download_kafka_jars() {
     local pom=cluster-tests/clients/kafka/pom.xml jars=$target/kafka-java
-    if ! cmp -s "$pom" "$jars/installed.xml"; then
-        rm -rf "$jars"
-        mvn --quiet --batch-mode --file "$pom" dependency:copy-dependencies "-DoutputDirectory=$jars"
-        cp "$pom" "$jars/installed.xml"
-    fi
+    download_jars "$jars" "$pom"
     # The last Java client that keeps its producer epoch across transactions.
     if [ ! -d "$jars/old" ]; then
         mvn --quiet --batch-mode --file "$pom" dependency:copy \
@@ -356,11 +361,7 @@ prepare_kafka_suites() {
 build_kafka_suites() {
     local source=cluster-tests/kafka-suites directory=$target/kafka-suites checksum
     local jars=$directory/jars classes=$directory/classes
-    if ! cmp -s "$source/pom.xml" "$jars/installed.xml"; then
-        rm -rf "$jars"
-        mvn --quiet --batch-mode --file "$source/pom.xml" dependency:copy-dependencies "-DoutputDirectory=$jars"
-        cp "$source/pom.xml" "$jars/installed.xml"
-    fi
+    download_jars "$jars" "$source/pom.xml"
 
     checksum=$(cat "$source/pom.xml" "$source"/quorate/*/*.java | sha256sum)
     if [ "$checksum" != "$(cat "$directory/installed.txt" 2>/dev/null)" ]; then
@@ -372,6 +373,25 @@ build_kafka_suites() {
         mv "$directory/new.jar" "$directory/adapter.jar"
         echo "$checksum" >"$directory/installed.txt"
     fi
+}
+
+# Testcontainers for Python in target/testcontainers-python, and for Java in target/testcontainers-java.
+prepare_testcontainers() {
+    local source=cluster-tests/containers
+    install_commands javac:default-jdk-headless mvn:maven
+    with_lock testcontainers create_virtual_environment "$target/testcontainers-python" "$source/requirements.txt"
+    with_lock testcontainers download_jars "$target/testcontainers-java" "$source/pom.xml"
+}
+
+# test_testcontainers IMAGE: runs the recipes of the manual. Ryuk and the startup checks would need an image registry.
+# The engine is local even if this runs in a container, where Testcontainers would assume otherwise.
+test_testcontainers() {
+    echo "==> the Testcontainers recipes"
+    prepare_testcontainers
+    QUORATE_IMAGE=$1 TESTCONTAINERS_JARS=$target/testcontainers-java \
+        TESTCONTAINERS_RYUK_DISABLED=true TESTCONTAINERS_CHECKS_DISABLE=true \
+        TESTCONTAINERS_HOST_OVERRIDE=localhost TESTCONTAINERS_CONNECTION_MODE=docker_host \
+        run_pytest testcontainers-python cluster-tests/containers --noconftest --capture no
 }
 
 # For .ci/console.

@@ -35,6 +35,7 @@ RUN groupadd --system --gid 10001 quorate \
     && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/quorate \
         /var/lib/quorate-store /certs/ca /certs/quorate /certs/admin
 COPY --from=binary /quorate /usr/local/bin/quorate
+COPY deploy/quorate-testcontainer /usr/local/bin/
 # The base image has no CA certificates, which the client of an S3 store needs.
 COPY --from=binary /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 

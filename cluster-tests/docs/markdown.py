@@ -1,6 +1,6 @@
 """Splits a Markdown page into prose, blocks and test directives. run.py documents the directives.
 
-As a program, `markdown.py PAGE.md NAME` prints the block that is marked `release NAME`.
+As a program, `markdown.py PAGE.md NAME` prints the block that is marked `release NAME` or `file NAME`.
 """
 
 import re
@@ -64,7 +64,7 @@ def prose(text):
 
 
 def blocks_to_run(text):
-    """Returns the blocks that are run or saved as files, in order."""
+    """Returns the blocks that are run, saved as files or left to `.ci/packages`, in order."""
     remainder = prose(text)
     if stray := re.search(r"^[ >]*(```|~~~)|<!--\s*test\b", remainder, re.MULTILINE):
         raise PageError(line_of(remainder, stray.start()), "this block or directive is unterminated or misplaced")
@@ -86,7 +86,7 @@ def blocks_to_run(text):
             continue
 
         block.line = line
-        if block.file or block.tag in PROGRAM_TAGS:
+        if block.file or block.release or block.tag in PROGRAM_TAGS:
             blocks.append(block)
         elif block.tag not in DATA_TAGS:
             raise PageError(line, f"a block needs one of these tags: {', '.join(PROGRAM_TAGS + DATA_TAGS)}")
@@ -96,12 +96,12 @@ def blocks_to_run(text):
     return blocks
 
 
-def print_release_block(page, name):
-    blocks = [block for block in blocks_to_run(Path(page).read_text()) if block.release == name]
+def print_block(page, name):
+    blocks = [block for block in blocks_to_run(Path(page).read_text()) if name in (block.release, block.file)]
     if len(blocks) != 1:
-        sys.exit(f"{page} must have one block that is marked `release {name}`, but has {len(blocks)}")
+        sys.exit(f"{page} must have one block that is marked `release {name}` or `file {name}`, but has {len(blocks)}")
     print(blocks[0].text, end="")
 
 
 if __name__ == "__main__":
-    print_release_block(*sys.argv[1:])
+    print_block(*sys.argv[1:])

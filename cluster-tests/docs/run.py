@@ -25,7 +25,7 @@ Any other tag, or none, is an error. Directives are HTML comments before a block
     <!-- test: file NAME -->            Save the block as NAME instead of running it. It may have any tag.
     <!-- test: containers -->           Run the block only with --containers, and skip it otherwise.
     <!-- test: kubernetes -->           Run the block only with --kubernetes, and skip it otherwise.
-    <!-- test: release NAME -->         Skip the block. `.ci/packages` runs it by this name, with the files of a release.
+    <!-- test: release NAME -->         Skip the block. `.ci/packages` runs it by this name. It may have any tag.
     <!-- test: nightly -->              Run the block only in the nightly and long tiers (TEST_TIER), and skip it otherwise.
     <!-- test: long -->                 Run the block only in the long tier, and skip it otherwise.
 
