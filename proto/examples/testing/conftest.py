@@ -1,13 +1,15 @@
-"""A pytest fixture that gives each test a Quorate cluster of its own. Copy this file into your test directory.
+"""A pytest fixture that gives each test a Quorate cluster of its own. Install it with the wheel of a release, in which
+this file is the module `pytest_quorate`, or copy this file into your test directory.
 
     @pytest.mark.quorate(topics={"orders": 3})
     def test_orders(quorate):
         producer = Producer({"bootstrap.servers": quorate.kafka_bootstrap})
         quorate.kill(quorate.leader("orders", 0))
 
-It runs the program that TEST_QUORATE_BINARY names, or `quorate` from the PATH.
+It runs the program that TEST_QUORATE_BINARY names, or else the one in the wheel, or else `quorate` from the PATH.
 """
 
+import importlib.metadata
 import json
 import os
 import subprocess
@@ -33,7 +35,7 @@ class QuorateCluster:
         # Variables such as QUORATE_BOOTSTRAP and QUORATE_TLS_DIR are meant for another cluster.
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
         self._environment.update(environment or {})
-        self._binary = self._environment.get("TEST_QUORATE_BINARY", "quorate")
+        self._binary = self._environment.get("TEST_QUORATE_BINARY") or _default_binary()
         self._stopped_nodes = set()
 
         command = [self._binary, "dev", f"--nodes={nodes}", "--base-port=0", "--exit-with-parent", "--output=json"]
@@ -146,6 +148,15 @@ class QuorateCluster:
         if result.returncode != 0:
             raise RuntimeError(f"`quorate {' '.join(arguments)}` failed: {result.stdout}{result.stderr}")
         return result.stdout
+
+
+def _default_binary():
+    """Finds the wheel's program, which is not in the PATH unless its virtual environment is activated."""
+    for distribution in importlib.metadata.distributions(name="pytest-quorate"):
+        for file in distribution.files or []:
+            if file.name == "quorate":
+                return str(file.locate())
+    return "quorate"
 
 
 def _wait_for(description, attempt):
