@@ -206,19 +206,31 @@ buildkit_client() {
     return 1
 }
 
-# import_debian IMAGE [MMDEBSTRAP_OPTION...]: makes an image of a minimal Debian 12 with its security updates. It is
-# built from Debian's packages, so no image registry is needed.
+# Makes the kernel run programs for arm64 with QEMU, including those in containers. Installing the package does the
+# same, but only on a machine that runs systemd.
+enable_arm64_emulation() {
+    local handlers=/proc/sys/fs/binfmt_misc
+    install_commands qemu-aarch64-static:qemu-user-static arch-test:arch-test
+    require_root "register QEMU with the kernel"
+    [ -e "$handlers/register" ] || mount -t binfmt_misc binfmt_misc "$handlers"
+    [ -e "$handlers/qemu-aarch64" ] || cat /usr/lib/binfmt.d/qemu-aarch64.conf >"$handlers/register"
+}
+
+# import_debian IMAGE ARCHITECTURE [MMDEBSTRAP_OPTION...]: makes an image of a minimal Debian 12 with its security
+# updates, for amd64 or arm64. It is built from Debian's packages, so no image registry is needed.
 import_debian() {
     install_commands mmdebstrap:mmdebstrap
     require_root "build a Debian system"
     local directory
     directory=$(mktemp --directory)
     # mmdebstrap copies the two files that the hook removes from this machine.
-    mmdebstrap --variant=minbase --dpkgopt force-unsafe-io "${@:2}" \
+    mmdebstrap --variant=minbase --architectures "$2" --dpkgopt force-unsafe-io "${@:3}" \
         --customize-hook 'rm -f "$1/etc/hostname" "$1/etc/resolv.conf"' \
         bookworm "$directory/root.tar" </dev/null >"$directory/log" 2>&1 ||
         fail "mmdebstrap failed: $(tail -n 5 "$directory/log" && rm -r "$directory")"
-    docker import "$directory/root.tar" "$1" >/dev/null
+    # Before version 23, `docker import` labels every image with the engine's own architecture.
+    printf 'FROM scratch\nADD root.tar /\n' >"$directory/Dockerfile"
+    build_image --platform "linux/$2" --tag "$1" "$directory"
     rm -r "$directory"
 }
 

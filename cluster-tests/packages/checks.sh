@@ -2,7 +2,7 @@
 # The checks that `.ci/packages` runs inside its containers. The argument names one of the functions below.
 #
 # The working directory holds the files of the release, and $VERSION is their version. /test has a copy of the
-# repository, the commands of deploy/manual/install.md, and the clients that the README's tour uses.
+# repository, the commands of deploy/manual/install.md, and the clients that the examples use.
 # Not in /tmp, which systemd empties while it starts.
 SCRATCH=$(mktemp --directory --tmpdir=/var/tmp)
 source "$(dirname "$0")/../docs/session.sh"
@@ -20,6 +20,12 @@ not() {
     fi
 }
 
+# fails_with TEXT COMMAND...
+fails_with() {
+    not "${@:2}"
+    [[ $("${@:2}" 2>&1) = *"$1"* ]]
+}
+
 has_notices() {
     grep --quiet '^zstd-sys ' "$1/THIRD-PARTY-NOTICES"
     test -s "$1/RUST-LIBRARY-NOTICES.html"
@@ -28,7 +34,7 @@ has_notices() {
 is_the_released_binary() {
     [ "$(command -v quorate)" = "$1" ]
     [ "$(quorate --version)" = "quorate $VERSION" ]
-    tar --extract --to-stdout --wildcards --file quorate-*-linux-*.tar.gz '*/bin/quorate' | cmp - "$1"
+    tar --extract --to-stdout --wildcards --file quorate-*-linux-"$(uname -m)".tar.gz '*/bin/quorate' | cmp - "$1"
 }
 
 node_has_the_record() {
@@ -68,6 +74,47 @@ archive_installs() {
     cmp /usr/local/share/doc/quorate/quorate.service /test/repository/deploy/quorate.service
     test -s /usr/local/share/man/man1/quorate.1
     test -s /usr/local/share/bash-completion/completions/quorate
+}
+
+script_installs() {
+    export HOME=$SCRATCH
+    source /test/documented/script
+    PATH=$HOME/.local/bin:$PATH is_the_released_binary "$HOME/.local/bin/quorate"
+    has_notices "$HOME/.local/share/doc/quorate"
+    [ "$(ls --almost-all "$HOME/.local" | xargs)" = "bin share" ]
+}
+
+# The second installation replaces an executable that is running.
+script_downloads() {
+    local url=http://127.0.0.1:8000 prefix="$SCRATCH/a prefix"
+    python -m http.server --bind 127.0.0.1 8000 &
+    eventually curl --fail --head "$url/install.sh"
+    PATH=$prefix/bin:$PATH
+
+    curl --fail "$url/install.sh" | sh -s "$url/" "$prefix"
+    start_dev --nodes 1
+    sh install.sh "$url" "$prefix"
+    is_the_released_binary "$prefix/bin/quorate"
+    stop_dev
+
+    fails_with "cannot get $url/missing/SHA256SUMS" sh install.sh "$url/missing" "$prefix"
+    kill %python
+}
+
+# The appended byte leaves an archive that tar can still unpack.
+script_rejects_a_corrupt_archive() {
+    cp SHA256SUMS quorate-*-linux-x86_64.tar.gz "$SCRATCH"
+    truncate --size +1 "$SCRATCH"/*.tar.gz
+    fails_with "does not match its checksum" sh install.sh "$SCRATCH" "$SCRATCH/prefix"
+    ls --almost-all "$SCRATCH/prefix" | diff /dev/null -
+}
+
+wheel_passes_the_examples() {
+    not command -v cargo
+    not command -v quorate
+    PIP_NO_INDEX=1 PIP_FIND_LINKS=/test/wheels sh /test/repository/cluster-tests/packages/wheel.sh "$SCRATCH"
+    PATH=$SCRATCH/venv/bin:$PATH is_the_released_binary "$SCRATCH/venv/bin/quorate"
+    has_notices "$SCRATCH"/venv/lib/*/site-packages/pytest_quorate-*.dist-info/licenses
 }
 
 package_installs() {
@@ -136,7 +183,7 @@ upgrade_keeps_the_node_running() {
     pid=$(service_pid)
     cp /etc/quorate.toml "$SCRATCH"
 
-    prints "still runs the previous version" dpkg --install quorate_*.deb
+    prints "still runs the previous version" dpkg --install quorate_*_amd64.deb
     [ "$(service_pid)" = "$pid" ]
     cmp /etc/quorate.toml "$SCRATCH/quorate.toml"
     systemctl is-enabled quorate

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Prints the license notices of the third-party crates in the `quorate` binary, including the code that they bundle.
 
-`.ci/release` runs this in the root directory of the repository. It fails if a crate declares no license, if its license
-is not known to allow distribution with Quorate, or if the text of the license cannot be found.
+`.ci/release` runs this in the root directory of the repository. The argument is the binary's target triple, by default
+that of this machine. It fails if a crate declares no license, if its license is not known to allow distribution with
+Quorate, or if the text of the license cannot be found.
 """
 
 import json
@@ -39,14 +40,14 @@ def cargo(*arguments):
     return subprocess.run(["cargo", *arguments, "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def linked_crates():
+def linked_crates(target):
     """Returns the metadata of the third-party crates in the binary, without build tools and procedural macros."""
     # `cargo metadata` alone would also list the dependencies of features that only tests enable.
-    tree = cargo("tree", "--package", "quorate", "--edges", "normal,no-proc-macro", "--prefix", "none", "--color", "never")
+    selection = ["--package", "quorate", "--target", target, "--edges", "normal,no-proc-macro"]
+    tree = cargo("tree", *selection, "--prefix", "none", "--color", "never")
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
 
-    host = re.search(r"^host: (.*)$", cargo("--version", "--verbose"), re.MULTILINE)[1]
-    metadata = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", host))
+    metadata = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", target))
     crates = {(crate["name"], "v" + crate["version"]): crate for crate in metadata["packages"]}
     return [crates[key] for key in sorted(linked) if crates[key]["id"] not in metadata["workspace_members"]]
 
@@ -91,7 +92,8 @@ def license_texts(crate, crates):
 
 
 def main():
-    crates = linked_crates()
+    host = re.search(r"^host: (.*)$", cargo("--version", "--verbose"), re.MULTILINE)[1]
+    crates = linked_crates(sys.argv[1] if len(sys.argv) > 1 else host)
     numbers = {}
     print(INTRODUCTION)
     for crate in crates:
