@@ -1,4 +1,4 @@
-# Tests every change, and builds the files of a release. They are attached to the run, and published nowhere else.
+# Tests every change, and builds the files of a release. They are only attached to the run: release.yml publishes them.
 name: CI
 
 on:
