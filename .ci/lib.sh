@@ -262,6 +262,8 @@ build_arm64_binary() {
         echo "==> using $ARM64_BINARY"
         return
     fi
+    # A different value would make cargo build the C libraries again for each script.
+    export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
     prepare_cross_rust
     install_commands aarch64-linux-gnu-gcc:crossbuild-essential-arm64
     CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \

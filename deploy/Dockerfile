@@ -36,6 +36,8 @@ RUN groupadd --system --gid 10001 quorate \
         /var/lib/quorate-store /certs/ca /certs/quorate /certs/admin
 COPY --from=binary /quorate /usr/local/bin/quorate
 COPY deploy/quorate-testcontainer /usr/local/bin/
+# The file has the mode of the checkout, which depends on the umask.
+RUN chmod 0755 /usr/local/bin/quorate-testcontainer
 # The base image has no CA certificates, which the client of an S3 store needs.
 COPY --from=binary /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 

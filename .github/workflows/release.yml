@@ -1,4 +1,4 @@
-# Builds and tests the files of a release when a version is tagged, and attaches them to a GitHub release of that tag.
+# Builds and tests the files of a release when a version is tagged, and attaches them to a draft release of that tag.
 # A manual run on a branch does everything except the last step.
 name: Release
 
@@ -69,9 +69,12 @@ jobs:
           if-no-files-found: error
           compression-level: 0
 
-  test-macos:
+  test-arm64:
     needs: package
-    runs-on: macos-15
+    strategy:
+      matrix:
+        runner: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v5
@@ -91,7 +94,7 @@ jobs:
 
   publish:
     if: github.ref_type == 'tag'
-    needs: test-macos
+    needs: test-arm64
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -102,7 +105,7 @@ jobs:
           name: release
       - run: sha256sum --check SHA256SUMS
       - run: >-
-          gh release create "$GITHUB_REF_NAME" ./* --repo "$GITHUB_REPOSITORY" --verify-tag --prerelease="$IS_PRERELEASE"
+          gh release create "$GITHUB_REF_NAME" ./* --repo "$GITHUB_REPOSITORY" --verify-tag --draft --prerelease="$IS_PRERELEASE"
           --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
         env:
           GH_TOKEN: ${{ github.token }}

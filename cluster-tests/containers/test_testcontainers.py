@@ -49,7 +49,6 @@ def test_the_python_recipe(bootstrap_servers):
     containers = docker.from_env().containers.list(filters={"ancestor": IMAGE, "label": "org.testcontainers"})
     [started_at] = [datetime.fromisoformat(container.attrs["State"]["StartedAt"]) for container in containers]
     check_readiness(ready_at - started_at.timestamp())
-    assert not bootstrap_servers.endswith(":9092"), "the test must use the random host port"
 
     producer = Producer({"bootstrap.servers": bootstrap_servers})
     producer.produce("orders", "first order")

@@ -78,7 +78,11 @@ archive_installs() {
 
 script_installs() {
     export HOME=$SCRATCH
+    mkdir "$HOME/.local" "$HOME/data"
+    ln --symbolic ../data "$HOME/.local/share"
+    umask 077
     source /test/documented/script
+    [ "$(stat --format %a "$HOME/.local/bin")" = 755 ]
     PATH=$HOME/.local/bin:$PATH is_the_released_binary "$HOME/.local/bin/quorate"
     has_notices "$HOME/.local/share/doc/quorate"
     [ "$(ls --almost-all "$HOME/.local" | xargs)" = "bin share" ]

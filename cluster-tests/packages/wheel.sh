@@ -14,7 +14,7 @@ PATH=$1/venv/bin:$PATH sh -ec "$commands"
 
 cd "$1"
 for name in test_orders.py test_users.py test_secure.py; do
-    block "my-app/tests/$name" >"$name"
+    block "my-app/tests/$name" | sed 's/^from conftest /from pytest_quorate /' >"$name"
 done
 # The environment is not activated, so the fixture must find the executable without the PATH.
 venv/bin/pytest --strict-markers test_*.py

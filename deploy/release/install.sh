@@ -22,11 +22,12 @@ detect_platform() {
     esac
 }
 
-# fetch NAME: copies a file of the release into the staging directory.
+# fetch NAME: copies a file of the release into the staging directory. On macOS, `cp` would also copy the quarantine
+# attribute of a download, which keeps the executable from running.
 fetch() {
     case $source in
-    *://*) curl --fail --silent --show-error --location --output "$staging/$1" "$source/$1" ;;
-    *) cp "$source/$1" "$staging/$1" ;;
+    *://*) curl --fail --silent --show-error --location --proto-redir =https --output "$staging/$1" "$source/$1" ;;
+    *) cat "$source/$1" >"$staging/$1" ;;
     esac || fail "cannot get $source/$1: check that SOURCE has the files of a release"
 }
 
@@ -47,6 +48,7 @@ main() {
     source=${1%/}
     prefix=${2:-$HOME/.local}
     platform=$(detect_platform)
+    umask 022
 
     # Not in /tmp, which may forbid running programs.
     { mkdir -p "$prefix" && staging=$(mktemp -d "$prefix/.quorate-install.XXXXXX"); } ||
@@ -66,9 +68,14 @@ main() {
     version=$("$staging/bin/quorate" --version) ||
         fail "the executable does not run here, so nothing was installed: see the supported platforms in the manual"
 
+    # `cp -R` would fail if one of the directories is a symbolic link, as share/man is on some systems.
+    (cd "$staging" && find share -type f) | while read -r file; do
+        mkdir -p "$prefix/${file%/*}"
+        mv -f "$staging/$file" "$prefix/$file"
+    done
+
     # The rename lets a node that is running keep its executable.
     mkdir -p "$prefix/bin"
-    cp -R "$staging/share" "$prefix"
     mv -f "$staging/bin/quorate" "$prefix/bin/quorate"
 
     echo "Installed $version as $prefix/bin/quorate"
