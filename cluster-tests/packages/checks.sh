@@ -110,7 +110,7 @@ script_rejects_a_corrupt_archive() {
     cp SHA256SUMS quorate-*-linux-x86_64.tar.gz "$SCRATCH"
     truncate --size +1 "$SCRATCH"/*.tar.gz
     fails_with "does not match its checksum" sh install.sh "$SCRATCH" "$SCRATCH/prefix"
-    ls --almost-all "$SCRATCH/prefix" | diff /dev/null -
+    find "$SCRATCH/prefix" -type f | diff /dev/null -
 }
 
 wheel_passes_the_examples() {

@@ -42,8 +42,11 @@ sha256() {
 
 # Nothing happens before the last line calls this, so a script that was downloaded only in part does no harm.
 main() {
-    case ${1:--} in
-    -*) fail "$usage" ;;
+    case $#:${1:-}:${2:-} in
+    1:-h: | 1:--help:) echo "$usage" && exit ;;
+    *:-*) fail "$usage" ;;
+    [12]:*) ;;
+    *) fail "$usage" ;;
     esac
     source=${1%/}
     prefix=${2:-$HOME/.local}
@@ -51,8 +54,9 @@ main() {
     umask 022
 
     # Not in /tmp, which may forbid running programs.
-    { mkdir -p "$prefix" && staging=$(mktemp -d "$prefix/.quorate-install.XXXXXX"); } ||
-        fail "cannot write to $prefix: choose another PREFIX, or use sudo"
+    { mkdir -p "$prefix/bin" && [ -w "$prefix/bin" ] && staging=$(mktemp -d "$prefix/.quorate-install.XXXXXX"); } ||
+        fail "cannot write to $prefix or its bin: choose another PREFIX, or use sudo"
+    bin=$(CDPATH='' cd "$prefix/bin" && pwd)
     trap 'rm -rf "$staging"' EXIT
     trap 'exit 1' HUP INT TERM
 
@@ -75,13 +79,12 @@ main() {
     done
 
     # The rename lets a node that is running keep its executable.
-    mkdir -p "$prefix/bin"
-    mv -f "$staging/bin/quorate" "$prefix/bin/quorate"
+    mv -f "$staging/bin/quorate" "$bin/quorate"
 
-    echo "Installed $version as $prefix/bin/quorate"
+    echo "Installed $version as $bin/quorate"
     case :$PATH: in
-    *":$prefix/bin:"*) ;;
-    *) echo "Add $prefix/bin to your PATH to run it as \`quorate\`." ;;
+    *":$bin:"*) ;;
+    *) echo "Add $bin to your PATH to run it as \`quorate\`." ;;
     esac
 }
 
