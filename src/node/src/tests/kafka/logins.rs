@@ -39,7 +39,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::tests::kafka::{KafkaClient, listener, text};
 use crate::tests::{DEADLINE, Running, eventually, plan, reserve_port, start_with, stop};
 
-const HOST: &str = "127.0.0.1";
 const ITERATIONS: u32 = 4_096;
 
 /// One node with security on. It also serves plaintext, and has the super user `root` with the password `root`.
@@ -88,7 +87,7 @@ impl SecureNode {
             fs::write(folder.join(KEY_FILE), issued.key.expose()).unwrap();
         }
 
-        let (_, kafka) = reserve_port(HOST);
+        let (_, kafka) = reserve_port(&plan[0].1.host);
         let running = start_with(&plan, root.path(), |settings| {
             if settings.node_id == plan[0].0 {
                 settings.kafka_listeners = vec![listener(&kafka)];
@@ -351,7 +350,9 @@ impl TestIssuer {
     pub(crate) async fn start(node: &SecureNode) -> Self {
         let tls = NodeTls::new(&node.root.path().join("node"));
         tls.reload().unwrap();
-        let socket = TcpListener::bind((HOST, 0)).await.unwrap();
+        let socket = TcpListener::bind((node.kafka.host.as_str(), 0))
+            .await
+            .unwrap();
         let url = format!("https://{}", socket.local_addr().unwrap());
         let discovery = json!({"issuer": ISSUER_NAME, "jwks_uri": format!("{url}/moved")});
         let keys = Arc::new(Mutex::new(None));
