@@ -148,6 +148,7 @@ pub fn forget_cached(file: &File, bytes: u64) {
 mod tests {
     use std::hint::black_box;
     use std::process;
+    use std::time::Instant;
 
     use super::*;
 
@@ -157,7 +158,9 @@ mod tests {
         let before = usage();
 
         let memory = black_box(vec![1_u8; 64 << 20]);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while usage().cpu_time == before.cpu_time {
+            assert!(Instant::now() < deadline, "the CPU time does not rise");
             black_box(memory.iter().fold(0, |sum, byte| sum ^ byte));
         }
 
