@@ -354,7 +354,8 @@ async fn a_node_outlives_bytes_that_mean_nothing() {
     let internal = cluster.processes.internal_addresses()[0].clone();
     let pid = cluster.processes.pid(node).unwrap().unwrap();
     produces(&cluster, &client, 1).await;
-    let (files_before, resident_before) = (files(&client).await, resident(pid).unwrap() >> 10);
+    let files_before = files(&client).await;
+    let resident_before = resident(pid).unwrap() >> 10;
     let seed = 7;
     let mut random = StdRng::seed_from_u64(seed);
     http1_to_grpc(&client).await;

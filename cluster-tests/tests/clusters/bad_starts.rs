@@ -374,7 +374,8 @@ fn a_directory_of_another_cluster_is_refused() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let (one, two) = (root.path().join("one"), root.path().join("two"));
-    let (first, second) = (Node::new(&one, 7), Node::new(&two, 8));
+    let first = Node::new(&one, 7);
+    let second = Node::new(&two, 8);
     // Node 2 of the first cluster: no controller, so that it asks the controllers that it is given.
     let broker = Node::new(&root.path().join("broker"), 9);
     let join = |cluster: &Node| {
