@@ -186,7 +186,11 @@ def check_dashboard(cluster, prometheus):
     print(f"all {len(queries)} queries of {len(panels)} panels return data, and all {len(names)} metrics exist")
 
 
-def test_a_healthy_cluster_under_load_fills_the_dashboard_and_has_no_alert(cluster, prometheus):
+def test_a_healthy_cluster_under_load_fills_the_dashboard_and_has_no_alert(cluster, prometheus, start_cluster):
+    source = start_cluster(nodes=1, topics={"orders": 1})
+    source.run("produce", "orders", stdin="record\n")
+    cluster.run("link", "create", "old", "--source", source.kafka_bootstrap, "--topics", "orders")
+
     since = time.monotonic()
     check_dashboard(cluster, prometheus)
 

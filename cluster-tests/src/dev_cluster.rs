@@ -33,15 +33,25 @@ impl DevCluster {
     /// # Panics
     /// If it ends before it is ready.
     pub async fn start(binary: &str, nodes: u16) -> Self {
-        Self::start_with(binary, nodes, &[]).await
+        Self::start_with(binary, nodes, &[], &[]).await
     }
 
     /// Like [`start`](Self::start), with `--secure`.
     pub async fn start_secure(binary: &str, nodes: u16) -> Self {
-        Self::start_with(binary, nodes, &["--secure"]).await
+        Self::start_secure_with(binary, nodes, &[]).await
     }
 
-    async fn start_with(binary: &str, nodes: u16, flags: &[&str]) -> Self {
+    /// Like [`start_secure`](Self::start_secure), with environment variables, which can hold settings of the nodes.
+    pub async fn start_secure_with(binary: &str, nodes: u16, variables: &[(&str, &str)]) -> Self {
+        Self::start_with(binary, nodes, &["--secure"], variables).await
+    }
+
+    async fn start_with(
+        binary: &str,
+        nodes: u16,
+        flags: &[&str],
+        variables: &[(&str, &str)],
+    ) -> Self {
         let lock = MachineLock::shared();
         let directory = TempDir::new().expect("there is a temporary directory");
         let port = free_ports("127.0.0.1", 10 * nodes)
@@ -55,6 +65,7 @@ impl DevCluster {
             // Its notes about running clusters are there.
             .env("TMPDIR", directory.path())
             .env_remove("QUORATE_BOOTSTRAP")
+            .envs(variables.iter().copied())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true)

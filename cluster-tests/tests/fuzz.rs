@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_tests::fuzzed::{
-    CODECS, DECODERS, TARGETS, batches, kafka, logins, message_sets, messages, metadata, recovery,
-    seeds,
+    CODECS, DECODERS, TARGETS, batches, kafka, logins, message_sets, messages, metadata, mirror,
+    recovery, responses, seeds,
 };
 use cluster_tests::hostile::batch;
 use cluster_tests::{by_tier, seed};
@@ -118,6 +118,16 @@ fn no_bytes_break_who_reads_or_applies_metadata() {
 #[test]
 fn no_files_break_who_recovers_a_log() {
     changed("recovery", 15_000, recovery);
+}
+
+#[test]
+fn no_records_of_a_source_break_a_mirror() {
+    changed("mirror", 10_000, mirror);
+}
+
+#[test]
+fn no_response_of_a_source_breaks_a_link() {
+    changed("responses", 100_000, responses);
 }
 
 fn corpus(target: &str) -> PathBuf {

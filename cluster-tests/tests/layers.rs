@@ -28,7 +28,7 @@ const LAYERS: [&[&str]; 12] = [
         "quorate-liveness",
         "quorate-balance",
     ],
-    &["quorate-queue"],
+    &["quorate-queue", "quorate-link"],
     &[
         "quorate-quorum",
         "quorate-client",
@@ -48,7 +48,7 @@ const LAYERS: [&[&str]; 12] = [
     &["cluster-tests"],
 ];
 
-const PURE_CRATES: [&str; 11] = [
+const PURE_CRATES: [&str; 12] = [
     "quorate-balance",
     "quorate-auth",
     "quorate-types",
@@ -60,6 +60,7 @@ const PURE_CRATES: [&str; 11] = [
     "quorate-group",
     "quorate-liveness",
     "quorate-queue",
+    "quorate-link",
 ];
 
 const IMPURE_LIBRARIES: [&str; 4] = ["tokio", "tonic", "sled", "rand"];

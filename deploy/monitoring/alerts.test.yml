@@ -184,3 +184,30 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="QuorateStoreRequestsFailing", severity="warning", job="quorate", operation="delete"}', value: 1 }
+
+  - name: one link stops completing rounds, while another has a short interruption
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_link_recovery_point_age_seconds{job="quorate", instance="a", link="stuck"}', values: 0+60x10 }
+      - { series: 'quorate_link_recovery_point_age_seconds{job="quorate", instance="a", link="steady"}', values: 5 65 125 185 5x6 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="QuorateLinkBehind", severity="warning", job="quorate", link="stuck"}', value: 1 }
+
+  - name: a mirror fails and is retried
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_link_partitions{job="quorate", instance="a", link="old", state="copying"}', values: 6 6 4 4 6 6 }
+      - { series: 'quorate_link_partitions{job="quorate", instance="a", link="old", state="failed"}', values: 0 0 2 2 0 0 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="QuorateLinkPartitionsFailed", severity="critical", job="quorate", link="old"}', value: 1 }
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }

@@ -139,3 +139,23 @@ groups:
         annotations:
           summary: Requests to the object store ({{ $labels.operation }}) have kept failing for {{ $value | humanizeDuration }}.
           runbook: deploy/manual/object-store.md#when-the-store-fails
+
+      # Adjust the threshold to the amount of data that you can afford to lose with the source.
+      - alert: QuorateLinkBehind
+        expr: max by (job, link) (quorate_link_recovery_point_age_seconds) > 300
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The recovery point of link {{ $labels.link }} is {{ $value | humanizeDuration }} old.
+          runbook: deploy/manual/troubleshooting.md#link-problems
+
+      # The recovery point continues to advance without a failed partition, so the previous alert does not cover it.
+      - alert: QuorateLinkPartitionsFailed
+        expr: max by (job, link) (quorate_link_partitions{state="failed"}) > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: Link {{ $labels.link }} has stopped copying {{ $value }} partitions.
+          runbook: deploy/manual/troubleshooting.md#link-problems

@@ -9,23 +9,25 @@ use prost::Message;
 use protox::prost_reflect::{DescriptorPool, Kind};
 
 /// The public API, which server reflection exposes to clients.
-const PUBLIC: [&str; 9] = [
+const PUBLIC: [&str; 10] = [
     "quorate/v1/common.proto",
     "quorate/v1/producer.proto",
     "quorate/v1/consumer.proto",
     "quorate/v1/admin.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/groups.proto",
+    "quorate/v1/links.proto",
     "quorate/v1/replicas.proto",
     "quorate/v1/security.proto",
     "quorate/v1/transactions.proto",
 ];
 
-const INTERNAL: [&str; 4] = [
+const INTERNAL: [&str; 5] = [
     "quorate/internal/v1/raft.proto",
     "quorate/internal/v1/controller.proto",
     "quorate/internal/v1/replication.proto",
     "quorate/internal/v1/queues.proto",
+    "quorate/internal/v1/links.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

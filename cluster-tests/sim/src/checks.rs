@@ -49,6 +49,7 @@ impl World {
             };
             let compaction = match (compacts, &self.transactions) {
                 (false, _) => Compaction::Never,
+                (true, None) if self.link.is_some() => Compaction::WithGaps,
                 (true, None) => Compaction::WithoutTransactions,
                 (true, Some(_)) => Compaction::WithTransactions,
             };
@@ -147,6 +148,7 @@ impl World {
             .originals
             .as_mut()
             .map(|originals| (originals, horizon));
+        replica.has_link_gaps = self.link.is_some();
         let observe = || replica.observe(core, hosted, unreported, &state.disk, originals);
         let result = state.disk.without_bit_rot(observe);
         let truncations = u64::from(replica.generation > generation);
@@ -163,6 +165,7 @@ impl World {
         }
 
         self.observe_remote_replica(id, node, core, truncations > 0);
+        self.observe_mirror(id, node, core);
         self.check_retention_safety(id, node, core);
         let mut step_events = std::mem::take(&mut self.step_events);
         if step_events.is_empty() {

@@ -16,6 +16,7 @@ use crate::environment::clock::ms;
 use crate::environment::network::{BlockRule, Traffic};
 use crate::invariants::groups::convergence as group_convergence;
 use crate::invariants::i09_liveness as liveness;
+use crate::invariants::links::i65_liveness::pending_copy;
 use crate::invariants::remote::i54_liveness::pending_upload;
 
 /// The cluster must converge within this time.
@@ -57,6 +58,9 @@ impl World {
         self.begin_permanent_fault();
         self.send_last_batches();
         self.end_group_faults();
+        if let Some(run) = &mut self.link {
+            run.source.end_faults();
+        }
 
         let end = self.now + CONVERGENCE_TIMEOUT;
         let mut event_count = 0;
@@ -92,6 +96,7 @@ impl World {
         self.pending_move()
             .or_else(|| self.open_transaction())
             .or_else(|| pending_upload(self))
+            .or_else(|| pending_copy(self))
             .or_else(|| {
                 let reason = group_convergence::why_not_converged(self)?;
                 Some((None, format!("{}: {reason}", group_convergence::NAME)))

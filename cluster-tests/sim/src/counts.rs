@@ -67,6 +67,52 @@ pub struct Counts {
     pub recoveries: u64,
     pub remote: RemoteCounts,
     pub queue: QueueCounts,
+    pub link: LinkCounts,
+}
+
+/// The totals of runs with a link.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LinkCounts {
+    /// Records that mirrors have committed.
+    pub copied_records: u64,
+    pub copied_offsets: u64,
+    /// Rounds that were completed.
+    pub rounds: u64,
+    /// Requests for a sync or a promotion that have succeeded.
+    pub syncs: u64,
+    /// Groups for which this cluster's clients have committed.
+    pub moved_groups: u64,
+    /// Proposals to skip offsets that the source no longer has (LK-8).
+    pub skips: u64,
+    pub raised_log_starts: u64,
+    /// Partitions that have failed.
+    pub failures: u64,
+    pub planned_promotions: u64,
+    pub forced_promotions: u64,
+    /// Closed topics that have become mirrors (LK-17).
+    pub reversals: u64,
+    /// Clients' batches that mirrors have refused.
+    pub refused_batches: u64,
+    /// Clients' batches that promoted topics have committed.
+    pub batches_after_promotion: u64,
+}
+
+impl LinkCounts {
+    fn add(&mut self, other: &Self) {
+        self.copied_records += other.copied_records;
+        self.copied_offsets += other.copied_offsets;
+        self.rounds += other.rounds;
+        self.syncs += other.syncs;
+        self.moved_groups += other.moved_groups;
+        self.skips += other.skips;
+        self.raised_log_starts += other.raised_log_starts;
+        self.failures += other.failures;
+        self.planned_promotions += other.planned_promotions;
+        self.forced_promotions += other.forced_promotions;
+        self.reversals += other.reversals;
+        self.refused_batches += other.refused_batches;
+        self.batches_after_promotion += other.batches_after_promotion;
+    }
 }
 
 /// The totals of runs with a queue.
@@ -168,5 +214,6 @@ impl Counts {
         self.recoveries += other.recoveries;
         self.remote.add(&other.remote);
         self.queue.add(&other.queue);
+        self.link.add(&other.link);
     }
 }

@@ -11,6 +11,7 @@ use quorate_replication::{LeaderLink, ReadTicket, RequestId, StreamId, ToFollowe
 use quorate_types::{Incarnation, Lanes, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
+use super::links::task::LinkEvent;
 use super::queues::state::QueueEvent;
 use super::remote::task::RemoteEvent;
 use super::transactions::TransactionEvent;
@@ -212,6 +213,7 @@ pub(super) enum SimEvent {
     Transaction(TransactionEvent),
     Remote(Box<RemoteEvent>),
     Queue(QueueEvent),
+    Link(LinkEvent),
 }
 
 /// One replica loop of a node's process.

@@ -181,6 +181,14 @@ impl PermanentFault {
         }
     }
 
+    /// Drops the fault if a cluster of this size lacks its node.
+    pub(super) fn within(self, nodes: u32) -> Self {
+        match self.node() {
+            Some(node) if node.get() > nodes => Self::None,
+            _ => self,
+        }
+    }
+
     pub(super) fn node(self) -> Option<NodeId> {
         match self {
             Self::None => None,

@@ -84,7 +84,7 @@ impl World {
         command: Command,
         then: impl FnOnce(&mut Self, Option<Outcome>) + 'static,
     ) {
-        let purpose = ProposalPurpose::Queue(Continuation::new(then));
+        let purpose = ProposalPurpose::Continue(Continuation::new(then));
         self.propose(node, purpose, None, command);
     }
 }

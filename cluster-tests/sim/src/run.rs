@@ -47,8 +47,10 @@ impl World {
             self.read_remote_logs();
             self.delete_remote_logs();
         }
-        self.check_idle_reconnects();
-        self.check_failover_time();
+        if self.link.is_none() {
+            self.check_idle_reconnects();
+            self.check_failover_time();
+        }
     }
 
     /// Runs the next event. Returns `false` if none is due by `end`.
@@ -143,6 +145,7 @@ impl World {
             }
             SimEvent::Remote(event) => Some((self.recipient_of_remote_event(event)?, None)),
             SimEvent::Queue(event) => event.process.map(|(node, id)| (node, Some(id))),
+            SimEvent::Link(event) => event.process.map(|(node, id)| (node, Some(id))),
             _ => None,
         }
     }
@@ -316,6 +319,10 @@ impl World {
             }
             SimEvent::Remote(event) => self.handle_remote_event(*event),
             SimEvent::Queue(event) => self.handle_queue_event(event),
+            SimEvent::Link(event) => {
+                self.made_progress = false;
+                event.work.run(self, ());
+            }
             SimEvent::Group(event) => {
                 self.made_progress = false;
                 self.handle_group_event(event);

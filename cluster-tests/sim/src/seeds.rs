@@ -13,6 +13,8 @@ use rand::rngs::StdRng;
 
 use super::counts::Counts;
 use super::groups::{Groups, GroupsPlan};
+use super::links::plan::{LINK_SEEDS, Operation};
+use super::links::state::LinkRun;
 use super::plan::{Fault, Plan};
 use super::queues::plan::{PoisonEffect, QUEUE_SEEDS, QueuePlan};
 use super::recovery::state::RECOVERY_SEEDS;
@@ -70,6 +72,7 @@ pub enum SeedKind {
     RemoteLogs,
     Journal,
     Queue,
+    Link,
 }
 
 impl SeedKind {
@@ -82,6 +85,7 @@ impl SeedKind {
             Self::RemoteLogs => Some(REMOTE_SEEDS),
             Self::Journal => Some(STORAGE_SEEDS),
             Self::Queue => Some(QUEUE_SEEDS),
+            Self::Link => Some(LINK_SEEDS),
         }
     }
 
@@ -120,6 +124,7 @@ fn is_ordinary(seed: u64) -> bool {
         QUEUE_SEEDS,
         CONDITIONAL_SEEDS,
         REMOTE_SEEDS,
+        LINK_SEEDS,
     ];
     !reserved_ranges.iter().any(|range| range.contains(&seed))
 }
@@ -272,6 +277,21 @@ pub fn seeds_with_remote_transactions() -> impl Iterator<Item = u64> {
 /// The seeds whose runs test the journal alone, without a cluster. No other function returns them.
 pub fn journal_seeds() -> impl Iterator<Item = u64> {
     STORAGE_SEEDS
+}
+
+/// The seeds whose runs have a link. No function for another kind of run returns them.
+pub fn link_seeds() -> impl Iterator<Item = u64> {
+    LINK_SEEDS
+}
+
+/// The seeds whose runs force the promotion of mirrors that have three replicas.
+pub fn link_seeds_with_forced_promotions() -> impl Iterator<Item = u64> {
+    LINK_SEEDS.filter(|seed| {
+        let mut plan = Plan::draw(&mut StdRng::seed_from_u64(*seed));
+        let run = LinkRun::draw(*seed, &mut plan);
+        plan.topics[0].replication_factor == 3
+            && run.is_some_and(|run| run.plan.operations.contains(&Operation::ForcePromotion))
+    })
 }
 
 /// The seeds whose runs have a queue. No function for another kind of run returns them.
@@ -455,6 +475,7 @@ impl std::fmt::Display for Totals {
             recoveries,
             remote,
             queue,
+            link,
         } = self.counts;
         write!(
             f,
@@ -505,6 +526,9 @@ impl std::fmt::Display for Totals {
 
         if queue.deliveries > 0 {
             write!(f, "; in all seeds: {queue:?}")?;
+        }
+        if link.rounds > 0 {
+            write!(f, "; in all seeds: {link:?}")?;
         }
         if remote.objects > 0 {
             write!(f, "; in all seeds: {remote:?}")?;

@@ -45,7 +45,15 @@ impl World {
 
         self.warm_up_pulses();
         self.start_remote_logs();
-        for (number, plan) in self.plan.topics.clone().into_iter().enumerate() {
+        let mut topics = self.plan.topics.clone();
+        if self
+            .link
+            .as_ref()
+            .is_some_and(|run| !run.plan.has_own_topic)
+        {
+            topics.clear();
+        }
+        for (number, plan) in topics.into_iter().enumerate() {
             let name = TopicName::new(["a", "b", "c"][number % 3]).expect("the name is valid");
             self.create_topic(&name, plan);
         }
@@ -65,6 +73,7 @@ impl World {
         self.start_groups();
         self.start_transactions();
         self.start_queue();
+        self.start_link();
     }
 
     fn are_all_brokers_active(&self) -> bool {

@@ -14,6 +14,7 @@ use super::counts::Counts;
 use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, MissedPulses, Violation};
+use super::links::state::LinkRun;
 use super::plan::{Plan, SimTopic, WrongClock};
 use super::queues::plan::QUEUE_SEEDS;
 use super::queues::state::QueueRun;
@@ -70,6 +71,8 @@ pub(super) struct World {
     pub(super) remote: Option<Box<RemoteRun>>,
     /// `None` in runs without a queue.
     pub(super) queue: Option<Box<QueueRun>>,
+    /// `None` in runs without a link.
+    pub(super) link: Option<Box<LinkRun>>,
     /// `None` in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
     /// Whether the faults have ended, so that the cluster must converge.
@@ -104,9 +107,10 @@ impl World {
     pub(super) fn new(seed: u64, trace_mode: TraceMode) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
-        // Runs with remote logs have no groups, and change settings of their own.
+        let link = LinkRun::draw(seed, &mut plan);
+        // Runs with remote logs or a link have no groups, and change settings of their own.
         let has_remote_logs = has_remote_logs(seed);
-        let groups = if has_remote_logs || QUEUE_SEEDS.contains(&seed) {
+        let groups = if has_remote_logs || link.is_some() || QUEUE_SEEDS.contains(&seed) {
             None
         } else {
             Groups::draw(seed)
@@ -115,8 +119,11 @@ impl World {
             plan.adapt_to_groups();
         }
 
-        let transactions = Transactions::draw(seed, &mut plan);
-        let setting_changes = if has_remote_logs {
+        let transactions = match link {
+            Some(_) => None,
+            None => Transactions::draw(seed, &mut plan),
+        };
+        let setting_changes = if has_remote_logs || link.is_some() {
             None
         } else {
             SettingChanges::draw(seed, &mut plan)
@@ -168,6 +175,7 @@ impl World {
             recoveries,
             remote,
             queue,
+            link,
             wrong_clock,
             is_converging: false,
             actions_taken: 0,

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::time::Instant;
 
 use quorate_sim::{
-    SeedKind, Totals, TraceMode, first_failure, queue_seeds, run, seeds_with_remote_logs,
+    SeedKind, Totals, TraceMode, first_failure, link_seeds, queue_seeds, run,
+    seeds_with_remote_logs,
 };
 
 /// Runs the seeds of a kind, and panics if one of them breaks an invariant.
@@ -97,6 +98,26 @@ fn queue_seeds_hold() {
 }
 
 #[test]
+fn link_seeds_hold() {
+    let totals = run_seeds(SeedKind::Link, 9_000_000_000..9_000_000_200);
+
+    let counts = totals.counts.link;
+    assert!(counts.copied_records > totals.seeds * 20);
+    assert!(counts.copied_offsets > totals.seeds * 2);
+    assert!(counts.rounds > totals.seeds * 2);
+    assert!(counts.syncs > totals.seeds / 2);
+    assert!(counts.moved_groups > totals.seeds / 10);
+    assert!(counts.skips > totals.seeds / 4);
+    assert!(counts.raised_log_starts > totals.seeds / 4);
+    assert!(counts.failures > totals.seeds / 10);
+    assert!(counts.planned_promotions > totals.seeds / 25);
+    assert!(counts.forced_promotions > totals.seeds / 10);
+    assert!(counts.reversals > totals.seeds / 25);
+    assert!(counts.refused_batches > totals.seeds);
+    assert!(counts.batches_after_promotion > totals.seeds / 2);
+}
+
+#[test]
 fn clusters_use_the_journal_and_read_from_followers() {
     let totals = first_failure(None, 0..20).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(totals.counts.journal_checkpoints > 0, "{totals}");
@@ -108,6 +129,7 @@ fn the_same_seed_is_the_same_run() {
     for seed in (0..5)
         .chain(seeds_with_remote_logs().take(2))
         .chain(queue_seeds().take(2))
+        .chain(link_seeds().take(2))
     {
         let (first, second) = (
             run(None, seed, TraceMode::Full),

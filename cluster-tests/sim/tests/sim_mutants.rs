@@ -6,15 +6,16 @@
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
-    TraceMode, first_failure, journal_seeds, queue_seeds, queue_seeds_with_crashes,
-    queue_seeds_with_remote_logs, run, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_conditional_appends, seeds_with_duplicates,
-    seeds_with_fixed_policies, seeds_with_flapping_streams, seeds_with_groups,
-    seeds_with_idle_partitions, seeds_with_kafka_consumers, seeds_with_late_removals,
-    seeds_with_moves, seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
-    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
-    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
-    seeds_with_transactions, with_wrong_clock,
+    TraceMode, first_failure, journal_seeds, link_seeds, link_seeds_with_forced_promotions,
+    queue_seeds, queue_seeds_with_crashes, queue_seeds_with_remote_logs, run,
+    seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
+    seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
+    seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
+    seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
+    seeds_with_shutdowns, seeds_with_slow_classic_groups, seeds_with_transactions,
+    with_wrong_clock,
 };
 use quorate_types::Bug;
 
@@ -139,6 +140,20 @@ mutants! {
         a_remote_plan_with_open_transactions: PlanOpenTransactions,
         a_remote_object_without_the_aborts_after_it: OnlyAbortsInRange,
         a_remote_read_that_relies_on_local_markers: OnlyLocalMarkers,
+    }
+    link_seeds() => {
+        a_link_that_copies_an_aborted_batch: CopyAbortedBatch,
+        a_link_that_keeps_the_producer_of_a_batch: KeepSourceProducer,
+        a_link_whose_leader_epoch_begins_with_a_gap: EpochBeginsWithGap,
+        a_link_that_reads_the_ends_before_the_offsets: EndsBeforeOffsets,
+        a_link_that_reads_the_topics_before_the_offsets: TopicsBeforeOffsets,
+        a_link_that_deletes_records_when_it_skips: DeleteOnSkip,
+        a_link_that_misses_a_divergence: SkipDivergenceCheck,
+        a_link_that_overwrites_a_moved_group: OverwriteMovedGroup,
+    }
+    link_seeds_with_forced_promotions() => {
+        a_link_that_appends_after_the_promotion: CopyAfterPromotion,
+        a_link_whose_handover_waits_only_for_the_high_watermark: HandoverAtHighWatermark,
     }
     journal_seeds() => {
         a_journal_entry_for_a_name_that_is_not_durable: JournalNewName,

@@ -39,6 +39,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         SetFeatureRequest, SetFeatureResponse,
         WatchEventsRequest, ClusterEvent,
         SetVotersRequest, QuorumDescription, BackupRequest, BackupChunk,
+        DescribeProtectionRequest, UploadRecordsRequest, Protection, UploadMetadataRequest, UploadMetadataResponse,
         RecoverPartitionRequest, RecoverPartitionResponse,
         SubscribeRequest, SubscribeResponse, HeartbeatRequest, HeartbeatResponse,
         WorkRequest, WorkResponse,

@@ -12,10 +12,12 @@ mod logins;
 mod message_sets;
 mod messages;
 mod metadata;
+mod mirror;
 #[allow(dead_code, reason = "the target needs a part")]
 #[path = "../../../src/kafka/src/reader.rs"]
 mod reader;
 mod recovery;
+mod responses;
 mod seeds;
 
 pub use batches::batches;
@@ -24,19 +26,23 @@ pub use logins::logins;
 pub use message_sets::message_sets;
 pub use messages::{DECODERS, messages};
 pub use metadata::metadata;
+pub use mirror::mirror;
 pub use recovery::recovery;
+pub use responses::responses;
 pub use seeds::{CODECS, seeds};
 
 /// A target with its name.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Every target. Its corpus and its program in `fuzz/` have the same name.
-pub const TARGETS: [Target; 7] = [
+pub const TARGETS: [Target; 9] = [
     ("batch", batches),
     ("kafka", kafka),
     ("logins", logins),
     ("message_sets", message_sets),
     ("messages", messages),
     ("metadata", metadata),
+    ("mirror", mirror),
     ("recovery", recovery),
+    ("responses", responses),
 ];

@@ -84,7 +84,9 @@ pub fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
         "message_sets" => of_message_sets(),
         "messages" => [of_messages(), of_queue_messages()].concat(),
         "metadata" => of_metadata(),
+        "mirror" => super::mirror::samples(&CODECS),
         "recovery" => of_recovery(),
+        "responses" => super::responses::samples(),
         _ => Vec::new(),
     };
     seeds.into_iter().enumerate().map(named).collect()

@@ -262,8 +262,9 @@ const PAGES: [(&str, &str); 13] = [
     ("find", "/find?q=demo"),
 ];
 
-/// Pages of the group, the queue and the topic that the test creates.
-const MORE_PAGES: [(&str, &str); 7] = [
+/// Pages of the link, the group, the queue and the topic that the test creates.
+const MORE_PAGES: [(&str, &str); 8] = [
+    ("link", "/links/old"),
     ("group", "/groups/readers"),
     ("group-settings", "/groups/readers/settings"),
     ("queue", "/groups/workers"),
@@ -278,8 +279,19 @@ const MORE_PAGES: [(&str, &str); 7] = [
 #[ignore = "needs chromium"]
 async fn every_page_is_clean_in_light_in_dark_and_on_a_phone() {
     let _machine = MachineLock::exclusive();
-    let cluster = DevCluster::start(BINARY, 3).await;
+    let (cluster, source) =
+        tokio::join!(DevCluster::start(BINARY, 3), DevCluster::start(BINARY, 1));
     let client = cluster.client();
+    let source_client = source.client();
+    let created = source_client.create_topic("orders", 1, 1, BTreeMap::new());
+    created.await.unwrap();
+    // Both clusters have the topic `demo`, so the link's page has a finding.
+    let settings = quorate_proto::v1::LinkSettings {
+        bootstrap: vec![source.addresses[0].to_string()],
+        topics: vec![".*".to_owned()],
+        ..Default::default()
+    };
+    client.create_link("old", &settings).await.unwrap();
     let long = format!("long-{}", "x".repeat(195));
     let created = client.create_topic(&long, 1, 3, BTreeMap::new());
     created.await.unwrap();

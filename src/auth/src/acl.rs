@@ -261,7 +261,10 @@ impl Acl {
 
     /// Rejects a malformed ACL. Also rejects a deny ACL that can never match what it appears to match, because its
     /// author would wrongly believe that access is denied (SEC-21).
-    pub(crate) fn check(&self) -> Result<(), RequestError> {
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` with the reason.
+    pub fn check(&self) -> Result<(), RequestError> {
         let is_valid = |text: &str, limit| {
             (1..=limit).contains(&text.len()) && !text.contains(char::is_control)
         };

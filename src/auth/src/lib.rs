@@ -30,6 +30,7 @@ pub use login::{AclIdentity, CertificateRole, Fingerprint, Login, LoginMethod};
 pub use logins::cookie::COOKIE_LIFETIME;
 pub use logins::guesses::{Failures, Guesses};
 pub use logins::scram::{ScramKeys, ScramMechanism, draw_password};
+pub use logins::scram_client::{ScramClient, ScramError, ScramSignature};
 pub use logins::scram_exchange::{ScramChallenge, ScramRequest};
 pub use logins::token::{TokenError, TokenIssuer, TokenKeys};
 pub use network::{Hosts, NETWORK_LEVELS, is_nearby, network_of, networks_of};

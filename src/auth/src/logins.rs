@@ -3,6 +3,7 @@
 pub(crate) mod cookie;
 pub(crate) mod guesses;
 pub(crate) mod scram;
+pub(crate) mod scram_client;
 pub(crate) mod scram_exchange;
 #[cfg(test)]
 mod tests;

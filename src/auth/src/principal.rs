@@ -79,6 +79,11 @@ impl Principal {
         &*self.0 == ANONYMOUS
     }
 
+    /// Whether the name is the subject of a certificate, such as `CN=billing,O=Example`.
+    pub fn is_subject(&self) -> bool {
+        Subject::parse(&self.0).is_some()
+    }
+
     /// The name without its type.
     pub fn as_str(&self) -> &str {
         &self.0

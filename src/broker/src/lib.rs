@@ -22,6 +22,7 @@ mod streams;
 mod totals;
 mod transport;
 
+pub use broker::protection::{PartitionProtection, PartitionUploads};
 pub use broker::{Broker, BrokerConfig, FetchSet, LogChanges, PendingProduce};
 pub use calls::{
     AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, FirstSequence,
@@ -39,6 +40,7 @@ pub use quorate_store::FailingRequest;
 pub use quorum::lifecycle::{LifecycleConfig, ShutdownOutcome};
 pub use remote::status::{RemoteStatus, UnreadableObject};
 pub use replicas::hosted::{HostedPartition, TopicUsage};
+pub use replicas::standbys::StandbyFetch;
 pub use streams::receiver::MessagesToFollower;
 pub use totals::{LATENCY_BUCKETS, Totals, latency_bucket_start};
 pub use transport::{

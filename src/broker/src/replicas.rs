@@ -4,4 +4,5 @@ pub(crate) mod hosted;
 pub(crate) mod mailbox;
 pub(crate) mod replica_loop;
 pub(crate) mod shell;
+pub(crate) mod standbys;
 pub(crate) mod threads;

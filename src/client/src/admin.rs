@@ -2,6 +2,7 @@
 
 mod backup;
 mod deleted_topics;
+mod links;
 mod replicas;
 pub(crate) mod security;
 
@@ -84,9 +85,22 @@ pub enum EventRange {
 impl Client {
     /// Calls one node after the other until one accepts or refuses. A call that a node may have
     /// received is sent again only if `resend` allows it.
-    pub(crate) async fn call<T, F>(
+    pub(crate) fn call<T, F>(
         &self,
         resend: Resend,
+        call: impl Fn(Channel) -> F,
+    ) -> impl Future<Output = Result<T, ClientError>>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_slow(resend, Duration::ZERO, call)
+    }
+
+    /// Like [`Self::call`], for a call on which a node may work for `duration` before it responds.
+    async fn call_slow<T, F>(
+        &self,
+        resend: Resend,
+        duration: Duration,
         call: impl Fn(Channel) -> F,
     ) -> Result<T, ClientError>
     where
@@ -103,9 +117,9 @@ impl Client {
         loop {
             let mut failures = FailedAttempts::default();
             for node in self.nodes() {
-                let attempt = timeout(attempt_timeout, call(self.channel(&node)?));
+                let attempt = timeout(attempt_timeout + duration, call(self.channel(&node)?));
                 tokio::pin!(attempt);
-                let result = match timeout(REPORT_WAIT_AFTER, &mut attempt).await {
+                let result = match timeout(REPORT_WAIT_AFTER + duration, &mut attempt).await {
                     Ok(result) => result,
                     Err(_) => {
                         wait_reason.set(format_args!("{node} has not responded yet"));

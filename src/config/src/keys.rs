@@ -95,6 +95,9 @@ settings! {
     /// cert create`; required to join a secured cluster. Defaults to `tls` in the data directory,
     /// if it exists
     tls_dir: Option<PathBuf> = key("tls-dir", Kind::Path, None);
+    /// Directory with the credentials that links use at their sources: one client credentials
+    /// directory per link, named after it. A link without one uses neither TLS nor a login
+    link_credentials: Option<PathBuf> = key("link-credentials", Kind::Path, None);
     /// Object store for topics with remote.storage.enable and for metadata backups: s3://BUCKET/PREFIX,
     /// or a directory that all nodes share. A bucket's endpoint and credentials come from the AWS_
     /// environment variables
@@ -236,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn the_help_shows_31_settings() {
-        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 31);
+    fn the_help_shows_32_settings() {
+        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 32);
     }
 
     #[test]

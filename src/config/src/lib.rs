@@ -31,7 +31,9 @@ pub use kafka_listener::KafkaListener;
 pub use key::{SettingDefinition, SettingKind, SettingValue};
 pub use keys::{KEYS, MAX_GROUP_BYTES, NodeSettings};
 pub use layers::{ConfigError, Layers, Resolved};
-pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, MIN_WINDOW_BYTES, OTHER_REQUEST_BYTES};
+pub use node::{
+    COMMIT_BYTES, INTERNAL_CONNECTIONS, LINK_RESPONSE_BYTES, MIN_WINDOW_BYTES, OTHER_REQUEST_BYTES,
+};
 pub use other_settings::ACCEPTS_DEAD_LETTERS;
 pub use throttles::Throttle;
 pub use topic::defaults::{EffectiveSetting, REMOTE_STORAGE, SettingSource, TopicDefaults};

@@ -22,6 +22,9 @@ pub const OTHER_REQUEST_BYTES: usize = 16 << 20;
 /// The maximum size in bytes of all offset commits that wait for the metadata quorum.
 pub const COMMIT_BYTES: usize = 32 << 20;
 
+/// The maximum size in bytes of all responses that a node's links have received from their sources and still hold.
+pub const LINK_RESPONSE_BYTES: usize = 256 << 20;
+
 /// The HTTP/2 window of a client connection, in bytes, when the budget for larger windows is exhausted.
 ///
 /// The HTTP/2 library closes a connection that has more than one small unread frame per 512 bytes of its window. This
@@ -189,6 +192,7 @@ impl NodeSettings {
             + QUEUE_MEMORY
             + TRANSACTION_CHANGES
             + KAFKA_OVERDRAFT
+            + LINK_RESPONSE_BYTES as u64
     }
 
     /// The part of [`Self::memory_bound`] that ordinary load can fill, in bytes: the process itself, connections, streams,
@@ -305,7 +309,7 @@ mod tests {
             ("max-streams", "256"),
         ];
 
-        for (flags, expected) in [(&[][..], [5_445, 14_793]), (&small[..], [861, 4_500])] {
+        for (flags, expected) in [(&[][..], [5_445, 15_049]), (&small[..], [861, 4_756])] {
             let node = settings(&[&NEEDED[..], flags].concat()).unwrap();
             let bounds = [node.buffer_bound(), node.memory_bound()];
             assert_eq!(bounds.map(|bytes| bytes >> 20), expected);

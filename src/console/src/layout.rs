@@ -17,16 +17,18 @@ pub(crate) enum Tab {
     Overview,
     Topics,
     Groups,
+    Links,
     Nodes,
     Events,
     Failover,
     Security,
 }
 
-const TABS: [(Tab, &str, &str); 7] = [
+const TABS: [(Tab, &str, &str); 8] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Topics, "/topics", "Topics"),
     (Tab::Groups, "/groups", "Groups"),
+    (Tab::Links, "/links", "Links"),
     (Tab::Nodes, "/nodes", "Nodes"),
     (Tab::Events, "/events", "Events"),
     (Tab::Failover, "/failover", "Failover"),
@@ -78,6 +80,12 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup 
         None
     };
     let shows_cluster = console.shows_cluster();
+    let has_links = console.caller().metadata().links().all().next().is_some();
+    let is_shown = |tab| match tab {
+        Tab::Topics => true,
+        Tab::Links => shows_cluster && (has_links || page.tab == Some(Tab::Links)),
+        _ => shows_cluster,
+    };
     let (search_path, search_label) = if shows_cluster {
         ("/find", "Find a topic, group or node")
     } else {
@@ -97,7 +105,7 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup 
                     a.mark href="/" { (logo()) "quorate" }
                     nav aria-label="Pages" {
                         @for (tab, path, name) in TABS {
-                            @if shows_cluster || tab == Tab::Topics {
+                            @if is_shown(tab) {
                                 a href=(path) aria-current=[(page.tab == Some(tab)).then_some("page")] { (name) }
                             }
                         }

@@ -86,6 +86,8 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         "/groups/{group}",
         "/groups/{group}/{page}",
         "/create-topic",
+        "/links",
+        "/links/{link}",
         "/nodes",
         "/nodes/{node}",
         "/events",

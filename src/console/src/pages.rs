@@ -5,6 +5,7 @@ mod failover;
 mod figures;
 pub(crate) mod forms;
 mod groups;
+mod links;
 mod messages;
 mod moves;
 mod nodes;
@@ -106,6 +107,8 @@ async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page,
         ["topics", topic, "messages"] => messages::page(console, topic, url, visit).await,
         ["groups"] => Ok(groups::list(console, url).await),
         ["groups", group] => groups::page(console, group, url).await,
+        ["links"] => Ok(links::list(console).await),
+        ["links", link] => links::page(console, link, url).await,
         ["nodes"] => Ok(nodes::list(console).await),
         ["nodes", node] => nodes::page(console, node, url).await,
         ["events"] => Ok(events::page(console, url)),

@@ -18,5 +18,6 @@ pub use planning::{LastPlan, LoadSource, gather_loads, run_planner};
 pub use quorate_liveness::{
     ClockReading, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
 };
+pub use store::backups::back_up_to_store;
 pub use store::run_store_duties;
 pub use transaction_timeouts::run_transaction_timeouts;

@@ -4,7 +4,7 @@
 //! They run on a task of their own and do not wait for each other, so a slow store never delays a failover. Each step
 //! follows from the image, so a new controller continues where the previous one has stopped.
 
-mod backups;
+pub(crate) mod backups;
 mod duty;
 mod marker;
 mod purge;

@@ -2,6 +2,7 @@
 //! can rely on it in its next request to this node.
 
 pub(crate) mod preview;
+mod protection;
 pub(crate) mod remote_storage;
 
 use std::collections::BTreeMap;
@@ -81,19 +82,19 @@ pub(crate) fn invalid_config(why: InvalidSetting) -> RequestError {
     RequestError::new(ErrorCode::InvalidConfig, why.to_string())
 }
 
-impl Gateway {
-    /// Waits until so many nodes are down that the quorum cannot decide anything, and returns the error for that.
-    async fn wait_for_outage(&self) -> RequestError {
-        loop {
-            sleep(OUTAGE_CHECK).await;
-            if self.quorum().missing_nodes().is_some() {
-                let message = "the change may still take effect later";
-                let error = RequestError::new(ErrorCode::RequestTimedOut, message);
-                return self.name_missing_nodes(error);
-            }
+/// Waits until so many nodes are down that the quorum cannot decide anything, and returns the error for that.
+async fn wait_for_outage(gateway: &Gateway) -> RequestError {
+    loop {
+        sleep(OUTAGE_CHECK).await;
+        if gateway.quorum().missing_nodes().is_some() {
+            let message = "the change may still take effect later";
+            let error = RequestError::new(ErrorCode::RequestTimedOut, message);
+            return gateway.name_missing_nodes(error);
         }
     }
+}
 
+impl Gateway {
     /// Waits until this node's image satisfies `is_done`. Returns `false` if that takes longer than [`IMAGE_TIMEOUT`].
     pub(crate) async fn wait_for(&self, mut is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
         let mut images = self.quorum().images();
@@ -105,7 +106,7 @@ impl Gateway {
 
     /// Waits for the brokers of a new cluster to join: up to 5 s for the first, and up to 5 s more for the others. A
     /// topic that is created earlier would be rejected, or would permanently have fewer replicas.
-    async fn wait_while_forming(&self) {
+    pub(crate) async fn wait_while_forming(&self) {
         let has_joined = |image: &MetadataImage, node: NodeId| {
             image.broker(node).is_some_and(|broker| !broker.starting)
         };
@@ -122,7 +123,7 @@ impl Gateway {
     }
 
     /// The replication factor of a new topic whose request does not specify one.
-    fn default_replication_factor(&self) -> u32 {
+    pub(crate) fn default_replication_factor(&self) -> u32 {
         let image = self.image();
         // Exclude only brokers that are being removed. Draining brokers are included, because a drain can be canceled and
         // must not give new topics fewer replicas.
@@ -167,7 +168,7 @@ pub(crate) async fn propose_or_validate(
         let proposal = caller.propose(operation, resource, command, DECISION_TIMEOUT);
         return tokio::select! {
             result = proposal => result.map(drop),
-            outage = caller.gateway.wait_for_outage() => Err(outage),
+            outage = wait_for_outage(&caller.gateway) => Err(outage),
         };
     }
 

@@ -76,6 +76,13 @@ pub struct Replicas<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
+/// The cluster's links, as one caller manages them.
+#[derive(Clone, Copy)]
+pub struct Links<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) gateway: &'a Gateway,
+}
+
 impl Gateway {
     /// Creates the caller for a request that must not be forwarded to another node. That suits a client that looks up leaders
     /// itself, and a request that has already been forwarded once. For others, see [`Caller::forwarding`].
@@ -184,6 +191,14 @@ impl Caller {
     /// Replica moves, the draining and removal of brokers, and cluster settings.
     pub fn replicas(&self) -> Replicas<'_> {
         Replicas {
+            caller: self,
+            gateway: &self.gateway,
+        }
+    }
+
+    /// Links, which copy the topics of other clusters.
+    pub fn links(&self) -> Links<'_> {
+        Links {
             caller: self,
             gateway: &self.gateway,
         }

@@ -1,12 +1,13 @@
 //! Proposes metadata changes on behalf of a caller, including changes to users, ACLs and the security mode.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::{
     Login, LoginMethod, Mode, Operation, Resource, Security, SecurityChange, SecurityReport,
 };
 use quorate_macros::boxed;
-use quorate_metadata::{Command, Outcome};
+use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,6 +16,8 @@ use crate::gateway::Gateway;
 
 /// How long the quorum may take to decide a security change.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the quorum may take to confirm that a caller is a super user.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum number of security changes in one entry of the metadata log.
 const CHANGES_PER_COMMAND: usize = 1_000;
@@ -137,38 +140,6 @@ impl Caller {
         Ok(())
     }
 
-    /// Checks that the caller may make a security change. Changes to users, ACLs and the mode are authorized in every
-    /// mode. Otherwise, anyone could create a user for themselves before security is turned on (SEC-14).
-    fn check_change(
-        &self,
-        security: &Security,
-        change: &SecurityChange,
-    ) -> Result<(), RequestError> {
-        let login = self.login();
-        let operation = match change {
-            SecurityChange::SetQuota(..) => {
-                return self.check(Operation::AlterConfigs, Resource::CLUSTER);
-            }
-            _ => Operation::Alter,
-        };
-
-        let lacks_login = login.method == LoginMethod::None && !security.has_rights(login);
-        if (security.needs_super_user(change) || lacks_login) && !security.is_super(login) {
-            let why = format!(
-                "{} may not do this because it requires a super user; set --tls-dir to the credentials \
-                 directory of an administrator or a node",
-                login.principal
-            );
-            return Err(RequestError::new(
-                ErrorCode::ClusterAuthorizationFailed,
-                why,
-            ));
-        }
-
-        let result = security.authorize(login, operation, Resource::CLUSTER);
-        result.map_err(|denial| denial.explain(login, operation, Resource::CLUSTER))
-    }
-
     /// Validates security changes without making them, and returns the result that each would have, in order.
     ///
     /// # Errors
@@ -185,8 +156,7 @@ impl Caller {
         let before = self.gateway.security_settings();
         let mut after = Security::clone(&before);
         let outcomes = changes.iter().map(|change| {
-            self.check_change(&before, change)
-                .inspect_err(|error| self.note_refusal(error))?;
+            check_change(self, &before, change).inspect_err(|error| self.note_refusal(error))?;
             after.apply(change, RaftIndex::ZERO)
         });
         Ok(outcomes.collect())
@@ -239,6 +209,68 @@ impl Caller {
         }
         Ok(outcomes)
     }
+}
+
+/// Checks that the caller may make a security change. Changes to users, ACLs and the mode are authorized in every
+/// mode. Otherwise, anyone could create a user for themselves before security is turned on (SEC-14).
+fn check_change(
+    caller: &Caller,
+    security: &Security,
+    change: &SecurityChange,
+) -> Result<(), RequestError> {
+    let login = caller.login();
+    let operation = match change {
+        SecurityChange::SetQuota(..) => {
+            return caller.check(Operation::AlterConfigs, Resource::CLUSTER);
+        }
+        _ => Operation::Alter,
+    };
+
+    let lacks_login = login.method == LoginMethod::None && !security.has_rights(login);
+    if (security.needs_super_user(change) || lacks_login) && !security.is_super(login) {
+        let why = format!(
+            "{} may not do this because it requires a super user; set --tls-dir to the credentials \
+             directory of an administrator or a node",
+            login.principal
+        );
+        return Err(RequestError::new(
+            ErrorCode::ClusterAuthorizationFailed,
+            why,
+        ));
+    }
+
+    let result = security.authorize(login, operation, Resource::CLUSTER);
+    result.map_err(|denial| denial.explain(login, operation, Resource::CLUSTER))
+}
+
+/// Checks that the caller is a super user, unless security is off and there are no users. Returns the current image.
+/// `action` completes "may not" in the error.
+///
+/// # Errors
+/// `CLUSTER_AUTHORIZATION_FAILED`; `REQUEST_TIMED_OUT` if the quorum does not confirm that the image is current.
+#[boxed]
+pub(crate) async fn authorize_super_user(
+    caller: &Caller,
+    action: &str,
+) -> Result<Arc<MetadataImage>, RequestError> {
+    caller.catch_up(CONFIRMATION_TIMEOUT).await?;
+    caller.check_login().await?;
+
+    let image = caller.metadata();
+    let security = image.security();
+    let is_open = security.policy.mode == Mode::Off && security.users.is_empty();
+    if is_open || security.is_super(caller.login()) {
+        return Ok(image);
+    }
+
+    let why = format!(
+        "{} may not {action} because that requires a super user; set --tls-dir to the credentials directory \
+         of an administrator or a node",
+        caller.login().principal
+    );
+    let error = RequestError::new(ErrorCode::ClusterAuthorizationFailed, why);
+    caller.note_refusal(&error);
+    Err(error)
 }
 
 async fn wait_for_end_of_login(gateway: &Gateway, login: &Login) {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_auth::{Login, Tenant};
 use quorate_broker::{
@@ -125,6 +126,14 @@ pub trait Forward: LoadSource {
         group: &GroupId,
         member: &MemberId,
     ) -> Result<bool, ForwardError>;
+
+    /// Has a node [handle](crate::serve_link_peer) a request about a link, with a node's permissions.
+    async fn call_link(
+        &self,
+        to: &Endpoint,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, ForwardError>;
 
     /// Asks the leader of the metadata quorum for its members' progress.
     async fn describe_quorum(

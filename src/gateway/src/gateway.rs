@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
+use quorate_link::Connector;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
 use quorate_net::{OpenLogins, SharedLimit, WorkQueue};
@@ -19,6 +20,7 @@ use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
 
 use crate::forward::Forward;
 use crate::groups::queues::state::Queues;
+use crate::links::state::LinkState;
 use crate::logs::reader::shared_waits::SharedWaits;
 use crate::security::audit::Audit;
 use crate::security::issuer_keys::IssuerKeys;
@@ -38,6 +40,8 @@ pub struct GatewayConfig {
     pub partitions: u32,
     /// `default-replication-factor`: the replication factor of a new topic, if there are enough brokers.
     pub replication_factor: u32,
+    /// `max-groups`: the number of groups at which a link creates no more.
+    pub max_groups: u64,
     /// Whether this node has an object store.
     pub has_store: bool,
     /// The maximum number of long polls that this node has waiting at other nodes. A stream needs one long poll for each
@@ -60,6 +64,7 @@ impl Default for GatewayConfig {
             max_transaction_timeout: Duration::from_secs(900),
             partitions: 1,
             replication_factor: 3,
+            max_groups: 10_000,
             has_store: false,
             forwarded_polls: 1_024,
             confirm_interval: Duration::from_millis(50),
@@ -90,6 +95,7 @@ struct GatewayState {
     unused_producer_ids: Mutex<Range<u64>>,
     access: AccessState,
     queues: Queues,
+    links: LinkState,
 }
 
 /// The fetches that streams have waiting, and the limits on those at other nodes.
@@ -164,18 +170,20 @@ pub(crate) struct PasswordChecks {
 }
 
 impl Gateway {
-    /// Creates the gateway of node `me`.
+    /// Creates the gateway of node `me`. `connector` reaches the sources of links.
     pub fn new(
         me: NodeId,
         broker: Broker,
         quorum: QuorumHandle,
         forward: Arc<dyn Forward>,
+        connector: Arc<dyn Connector>,
         config: GatewayConfig,
     ) -> Self {
         Self {
             state: Arc::new(GatewayState {
                 me,
                 queues: Queues::new(me, broker.clone(), quorum.clone()),
+                links: LinkState::new(connector),
                 broker,
                 quorum,
                 forward,
@@ -252,6 +260,10 @@ impl Gateway {
 
     pub(crate) fn queues(&self) -> &Queues {
         &self.state.queues
+    }
+
+    pub(crate) fn links(&self) -> &LinkState {
+        &self.state.links
     }
 
     pub(crate) fn polls(&self) -> &Polls {

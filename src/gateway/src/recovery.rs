@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_auth::{Mode, Operation, Resource};
+use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, LogEnd, MetadataImage, Registration};
 use quorate_types::{ErrorCode, NodeId, RequestError, TopicPartition};
 use tokio::time::timeout;
 
 use crate::caller::{Caller, Replicas};
+use crate::changes::authorize_super_user;
 
 /// How long the metadata quorum may take to respond.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,24 +33,7 @@ pub struct PartitionRecovery {
 /// `CLUSTER_AUTHORIZATION_FAILED`; `REQUEST_TIMED_OUT` if the quorum does not confirm that the metadata is current.
 #[boxed]
 pub async fn metadata_for_backup(caller: &Caller) -> Result<Arc<MetadataImage>, RequestError> {
-    caller.catch_up(QUORUM_TIMEOUT).await?;
-    caller.check_login().await?;
-
-    let image = caller.metadata();
-    let security = image.security();
-    let is_open = security.policy.mode == Mode::Off && security.users.is_empty();
-    if is_open || security.is_super(caller.login()) {
-        return Ok(image);
-    }
-
-    let why = format!(
-        "{} may not back up the metadata because that requires a super user; set --tls-dir to the \
-         credentials directory of an administrator or a node",
-        caller.login().principal
-    );
-    let error = RequestError::new(ErrorCode::ClusterAuthorizationFailed, why);
-    caller.note_refusal(&error);
-    Err(error)
+    authorize_super_user(caller, "back up the metadata").await
 }
 
 fn unknown_partition() -> RequestError {

@@ -5,6 +5,7 @@ mod clocks;
 mod conflicts;
 mod disks;
 mod expired;
+mod links;
 mod moves;
 mod pulses;
 mod queues;
@@ -544,7 +545,8 @@ impl Insight {
     /// The cluster's current problems, the most severe first.
     #[boxed]
     pub async fn findings(&self, image: &MetadataImage) -> Vec<Finding> {
-        let (reports, transactions) = tokio::join!(self.reports(), self.long_transactions(image));
+        let (reports, transactions, links) =
+            tokio::join!(self.reports(), self.long_transactions(image), self.links());
         let (late, stuck_nodes) = tokio::join!(
             self.groups_falling_behind(&reports),
             self.stuck_nodes(&reports)
@@ -585,6 +587,9 @@ impl Insight {
 
         let mut findings = evidence.findings;
         findings.extend(queues::findings(image, &reports));
+        for link in links.iter() {
+            findings.extend(links::findings(link, &|id| image.partition_history(id)));
+        }
         findings.extend(transactions.into_iter().chain(late));
         findings.sort_by_key(|finding| finding.severity);
         findings

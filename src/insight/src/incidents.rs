@@ -12,7 +12,7 @@ use quorate_metadata::{
     BrokerChange, BrokerMark, ClusterEvent, DiskState, EventKind, EventSubject, MoveReason,
 };
 use quorate_types::words::{counted, duration, nodes, sentence};
-use quorate_types::{GroupId, NodeId, RaftIndex, Timestamp, TopicName};
+use quorate_types::{GroupId, LinkName, NodeId, RaftIndex, Timestamp, TopicName};
 
 /// The maximum number of incidents that are kept.
 const MAX_INCIDENTS: usize = 1_000;
@@ -32,6 +32,8 @@ pub enum Subject {
     Topic(TopicName),
     /// A consumer group.
     Group(GroupId),
+    /// A link to another cluster.
+    Link(LinkName),
 }
 
 /// The kinds of incidents. Events of one incident have the same kind and subject.
@@ -53,6 +55,10 @@ pub enum IncidentKind {
     Loss,
     /// The object store lacks records: they expired just as their topic got remote storage, or an operator gave them up.
     NotInStore,
+    /// A link has stopped copying a partition or a topic.
+    MirrorFailed,
+    /// The source of a link has deleted records before they were copied.
+    NotCopied,
     /// The metadata quorum has no leader. This is not in the metadata log, so only nodes that were running know of it.
     Outage,
     /// The metadata quorum has a leader again.
@@ -134,6 +140,12 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::BrokerRemoved => format!("Node {name} was removed"),
         EventKind::ClusterAltered(_) => "Cluster settings were changed".to_owned(),
         EventKind::GroupAltered(_) => format!("The settings of group {name} were changed"),
+        EventKind::LinkAltered(change) => sentence(change).trim_end_matches('.').to_owned(),
+        EventKind::MirrorAltered(change) => format!("Topic {name} {change}"),
+        EventKind::MirrorFailed(_) => format!("The link has stopped copying {name}"),
+        EventKind::RecordsNotCopied(..) => {
+            format!("The source deleted records of {name} before they were copied")
+        }
         _ => return None,
     })
 }
@@ -147,6 +159,7 @@ fn fallback_headline(kind: IncidentKind, subject: &Subject) -> String {
         (_, Subject::Node(node)) => format!("Node {node} handed over partitions"),
         (_, Subject::Topic(topic)) => format!("The leaders of {topic} changed"),
         (_, Subject::Group(group)) => format!("Group {group} changed"),
+        (_, Subject::Link(link)) => format!("Link {link} changed"),
         (_, Subject::Cluster) => "The cluster changed".to_owned(),
     }
 }
@@ -175,6 +188,8 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
         (EventKind::RecordsNotUploaded(..) | EventKind::RecordsSkipped(..), _) => {
             (IncidentKind::NotInStore, subject)
         }
+        (EventKind::MirrorFailed(_), _) => (IncidentKind::MirrorFailed, subject),
+        (EventKind::RecordsNotCopied(..), _) => (IncidentKind::NotCopied, subject),
         (_, Some(BrokerChange::Moved(reason))) => {
             let subject = match reason {
                 MoveReason::Drain(node) | MoveReason::Replace(node) | MoveReason::Disk(node) => {
@@ -254,6 +269,7 @@ impl Incident {
                 EventKind::TopicAltered(settings)
                 | EventKind::ClusterAltered(settings)
                 | EventKind::GroupAltered(settings) => sentence(settings),
+                EventKind::MirrorFailed(reason) => sentence(reason),
                 EventKind::SecurityChanged(change) => {
                     sentence(&format!("{change}, {}", event.cause))
                 }
@@ -294,7 +310,11 @@ impl Incident {
     pub fn is_bad(&self) -> bool {
         match self.kind {
             IncidentKind::Left => !self.summary.ends_with("was stopped") || self.offline > 0,
-            IncidentKind::Loss | IncidentKind::NotInStore | IncidentKind::Outage => true,
+            IncidentKind::Loss
+            | IncidentKind::NotInStore
+            | IncidentKind::MirrorFailed
+            | IncidentKind::NotCopied
+            | IncidentKind::Outage => true,
             _ => self.offline > 0,
         }
     }
@@ -486,6 +506,38 @@ mod tests {
         let incident = incidents.newest_first().next().unwrap();
         assert_eq!(incident.summary, "Topic broker-logs was deleted");
         assert_eq!(incident.details, "Requested by broker-admin.");
+    }
+
+    #[test]
+    fn the_failed_partitions_of_a_mirror_are_one_incident() {
+        let topic = TopicName::new("orders").unwrap();
+        let topic_id = TopicId::from_bytes([1; 16]);
+        let mut incidents = Incidents::default();
+        let kind = EventKind::MirrorAltered("is copied by link old".into());
+        incidents.add(&event(
+            1,
+            100,
+            EventSubject::Topic(topic_id, topic.clone()),
+            kind,
+        ));
+        for number in 0..2 {
+            let id = TopicPartition::new(topic_id, PartitionId::new(number));
+            let kind = EventKind::MirrorFailed("the source was truncated".into());
+            incidents.add(&event(
+                2,
+                101,
+                EventSubject::Partition(id, topic.clone()),
+                kind,
+            ));
+        }
+
+        let [failure, creation] = incidents.newest_first().collect::<Vec<_>>()[..] else {
+            panic!("{incidents:?}");
+        };
+        assert_eq!(creation.summary, "Topic orders is copied by link old");
+        assert_eq!(failure.summary, "The link has stopped copying orders");
+        assert_eq!(failure.details(), "The source was truncated.");
+        assert!(failure.is_bad() && !creation.is_bad());
     }
 
     #[test]

@@ -10,10 +10,11 @@ use quorate_balance::Loads;
 use quorate_broker::{Broker, PartitionTransaction};
 use quorate_config::SettingValue;
 use quorate_controller::LoadSource;
+use quorate_link::{LinkDescription, NodeStatus};
 use quorate_metadata::MetadataImage;
 use quorate_queue::{QueueProblem, QueueStatus};
 use quorate_quorum::QuorumHandle;
-use quorate_types::{Endpoint, GroupId, NodeId, RequestError, Timestamp, TopicPartition};
+use quorate_types::{Endpoint, GroupId, LinkName, NodeId, RequestError, Timestamp, TopicPartition};
 
 use crate::counts::catch_ups::CatchUps;
 use crate::counts::{ClusterCounts, CountsCache};
@@ -41,6 +42,16 @@ pub trait OtherNodes: LoadSource {
     ) -> Result<HistoryPart, RequestError>;
 }
 
+/// Describes the links to other clusters.
+#[async_trait]
+pub trait LinkStatuses: Send + Sync {
+    /// This node's part in each link.
+    fn own_statuses(&self) -> Vec<(LinkName, NodeStatus)>;
+
+    /// Describes all links, with the statuses of the nodes that respond within a few seconds.
+    async fn describe(&self) -> Vec<LinkDescription>;
+}
+
 /// Describes the queues (share groups) in the partitions that this node leads. No method may block.
 pub trait LocalQueues: Send + Sync {
     /// The status of each queue in each partition.
@@ -62,6 +73,11 @@ pub(crate) struct InsightState {
     pub(crate) quorum: QuorumHandle,
     pub(crate) others: Arc<dyn OtherNodes>,
     pub(crate) queues: Box<dyn LocalQueues>,
+    pub(crate) links: Box<dyn LinkStatuses>,
+    /// The latest descriptions of the links, and when they arrived. Held while they are fetched, so that concurrent
+    /// requests share one fetch.
+    pub(crate) link_descriptions:
+        tokio::sync::Mutex<Option<(tokio::time::Instant, Arc<[LinkDescription]>)>>,
     /// The settings that were set explicitly for this node.
     pub(crate) settings: BTreeMap<String, SettingValue>,
     pub(crate) security: Box<dyn Fn() -> SecurityReport + Send + Sync>,
@@ -89,7 +105,7 @@ impl Insight {
         broker: Broker,
         quorum: QuorumHandle,
         others: Arc<dyn OtherNodes>,
-        queues: Box<dyn LocalQueues>,
+        gateway: impl LocalQueues + LinkStatuses + Clone + 'static,
         settings: BTreeMap<String, SettingValue>,
         security: impl Fn() -> SecurityReport + Send + Sync + 'static,
     ) -> Self {
@@ -103,7 +119,9 @@ impl Insight {
                 broker,
                 quorum,
                 others,
-                queues,
+                queues: Box::new(gateway.clone()),
+                links: Box::new(gateway),
+                link_descriptions: tokio::sync::Mutex::default(),
                 settings,
                 security: Box::new(security),
                 started: Timestamp::now(),
@@ -129,6 +147,11 @@ impl Insight {
     /// The queues in the partitions that this node leads.
     pub fn local_queues(&self) -> &dyn LocalQueues {
         &*self.state.queues
+    }
+
+    /// This node's part in each link.
+    pub fn own_link_statuses(&self) -> Vec<(LinkName, NodeStatus)> {
+        self.state.links.own_statuses()
     }
 
     /// The state of all nodes and partitions in an image.

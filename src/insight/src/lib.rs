@@ -28,7 +28,7 @@ pub use findings::{Finding, Severity, count_repairs};
 pub use history::{History, HistoryPart, HistorySpan, Quantity, Samples, current};
 pub use history_query::{ClusterHistory, HistoryQuery};
 pub use incidents::{Incident, IncidentKind, Incidents, Subject};
-pub use insight::{Insight, LocalQueues, OtherNodes};
+pub use insight::{Insight, LinkStatuses, LocalQueues, OtherNodes};
 pub use lag::{PartitionLag, lags, led_logs};
 pub use moves::{Drain, MoveProgress, Moves};
 pub use remote_logs::{RemoteProblems, UploadBacklog, led_remote_logs, upload_lag_limit};

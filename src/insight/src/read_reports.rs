@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_link::LinkDescription;
 use quorate_macros::boxed;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 use tokio::time::{Instant, timeout};
@@ -123,5 +124,25 @@ impl Insight {
         let reports = Arc::new(reports);
         *self.state.reports.lock() = Some((Instant::now(), Arc::clone(&reports)));
         reports
+    }
+
+    /// The descriptions of all links, in the order of their names. They arrived at most a second ago.
+    #[boxed]
+    pub async fn links(&self) -> Arc<[LinkDescription]> {
+        let image = self.state.quorum.image();
+        let mut cache = self.state.link_descriptions.lock().await;
+        if let Some((fetched_at, descriptions)) = &*cache
+            && fetched_at.elapsed() < MAX_AGE
+            && descriptions
+                .iter()
+                .map(|description| &description.link.name)
+                .eq(image.links().all().map(|link| &link.name))
+        {
+            return Arc::clone(descriptions);
+        }
+
+        let descriptions: Arc<[_]> = self.state.links.describe().await.into();
+        *cache = Some((Instant::now(), Arc::clone(&descriptions)));
+        descriptions
     }
 }

@@ -68,6 +68,7 @@ const PRODUCE: &[E] = &[
     E::TransactionalIdAuthorizationFailed,
     E::InvalidProducerIdMapping,
     E::InvalidTxnState,
+    E::PolicyViolation,
 ];
 const FETCH: &[E] = &[
     E::TopicAuthorizationFailed,

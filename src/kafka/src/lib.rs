@@ -3,6 +3,8 @@
 //!
 //! The requests of a connection start in the order of their arrival, and the responses are sent in the same order, as
 //! Kafka clients require. Only Produce requests run concurrently.
+//!
+//! The crate also has the client with which links read another cluster: [`SourceConnector`].
 
 mod all_topics;
 mod api;
@@ -11,6 +13,7 @@ mod connection;
 mod conversion;
 mod errors;
 mod frames;
+mod link;
 mod listener;
 mod metrics;
 mod reader;
@@ -21,6 +24,7 @@ mod session;
 mod versions;
 mod writer;
 
+pub use link::SourceConnector;
 pub use listener::{KafkaConfig, KafkaServer, Listener};
 pub use metrics::describe as describe_metrics;
 pub use session::BrokerSetting;

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
+use quorate_link::SourceErrorKind;
 
 use crate::versions::APIS;
 
@@ -24,6 +25,10 @@ pub fn describe() {
     describe_counter!(
         "quorate_kafka_connections_closed_total",
         "Kafka connections that were closed because of a client error"
+    );
+    describe_counter!(
+        "quorate_link_connection_errors_total",
+        "Failed attempts to connect to the source of a link, by cause"
     );
 }
 
@@ -59,4 +64,13 @@ pub(crate) fn count_request(api_index: usize, version: i16, duration: Duration) 
 
 pub(crate) fn count_closed() {
     counter!("quorate_kafka_connections_closed_total").increment(1);
+}
+
+pub(crate) fn count_link_connection_error(kind: SourceErrorKind) {
+    let cause = match kind {
+        SourceErrorKind::Unreachable => "unreachable",
+        SourceErrorKind::Login => "login",
+        _ => "other",
+    };
+    counter!("quorate_link_connection_errors_total", "cause" => cause).increment(1);
 }

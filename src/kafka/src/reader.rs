@@ -1,5 +1,5 @@
-//! Decodes the fields of a request (<https://kafka.apache.org/protocol>). Every length is checked against the remaining
-//! bytes before anything is allocated, so a short request cannot consume much memory.
+//! Decodes the fields of a request, or of a response to a link (<https://kafka.apache.org/protocol>). Every length is checked
+//! against the remaining bytes before anything is allocated, so a short message cannot consume much memory.
 
 use quorate_types::TopicId;
 
@@ -12,6 +12,8 @@ const BASE_ITEMS: usize = 4_096;
 /// per item.
 const BYTES_PER_ITEM: usize = 3;
 pub(crate) const TOO_MANY_ITEMS: &str = "the request has too many array items";
+/// Maximum number of structures in all arrays of a response, which may describe every partition of a cluster.
+const MAX_RESPONSE_ITEMS: usize = 500_000;
 /// Maximum length of a string in bytes, as in Kafka. Compact strings could otherwise be longer.
 const MAX_STRING: usize = i16::MAX as usize;
 /// Limits the sum, over all arrays of a request, of the array's length times the length of the longest name before it.
@@ -63,6 +65,8 @@ pub(crate) struct Reader<'a> {
     longest_name: usize,
     /// The unused part of [`MAX_REPEATED_BYTES`].
     remaining_repeated_bytes: usize,
+    /// Whether the message has ended within a field that [`Self::bytes_or_rest`] has read.
+    is_cut_off: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -75,6 +79,15 @@ impl<'a> Reader<'a> {
             remaining_items: item_limit(bytes.len(), BYTES_PER_ITEM),
             longest_name: 0,
             remaining_repeated_bytes: MAX_REPEATED_BYTES,
+            is_cut_off: false,
+        }
+    }
+
+    /// Creates a reader for a response. Its arrays of structures must be read with [`Self::each`].
+    pub(crate) fn for_response(bytes: &'a [u8], encoding: Encoding) -> Self {
+        Self {
+            remaining_items: MAX_RESPONSE_ITEMS,
+            ..Self::new(bytes, 0, encoding)
         }
     }
 
@@ -83,13 +96,13 @@ impl<'a> Reader<'a> {
         self.remaining_items = BASE_ITEMS;
     }
 
-    fn malformed<T>(&self, what: &'static str) -> Decoded<T> {
+    pub(crate) fn malformed<T>(&self, what: &'static str) -> Decoded<T> {
         Err(Malformed { at: self.at, what })
     }
 
     fn take(&mut self, count: usize) -> Decoded<&'a [u8]> {
         let Some((field, rest)) = self.bytes.split_at_checked(count) else {
-            return self.malformed("the request ends in the middle of a field");
+            return self.malformed("the message ends in the middle of a field");
         };
         self.bytes = rest;
         self.at += count;
@@ -183,6 +196,18 @@ impl<'a> Reader<'a> {
         self.take(length.unwrap_or(0))
     }
 
+    /// Like [`Self::bytes`], but the message may end within the field. All enclosing calls of [`Self::each`] then end as well.
+    pub(crate) fn bytes_or_rest(&mut self) -> Decoded<&'a [u8]> {
+        let length = self.length(Width::Bits32)?.unwrap_or(0);
+        self.is_cut_off = length > self.bytes.len();
+        self.take(length.min(self.bytes.len()))
+    }
+
+    /// Whether the message has ended within the field that [`Self::bytes_or_rest`] has read last.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off
+    }
+
     /// Reads an array of numbers or strings, whose items have no tagged fields.
     pub(crate) fn nullable_list<T>(
         &mut self,
@@ -248,6 +273,30 @@ impl<'a> Reader<'a> {
             reader.tags()?;
             Ok(item)
         })
+    }
+
+    /// Calls `read` for each structure of an array, and skips its tagged fields. Null counts as empty. Nothing is allocated.
+    pub(crate) fn each(&mut self, mut read: impl FnMut(&mut Self) -> Decoded<()>) -> Decoded<()> {
+        let count = self.length(Width::Bits32)?.unwrap_or(0);
+        match self.remaining_items.checked_sub(count) {
+            Some(remaining) => self.remaining_items = remaining,
+            None => return self.malformed("there are too many array items"),
+        }
+
+        for _ in 0..count {
+            read(self)?;
+            if self.is_cut_off {
+                break;
+            }
+            self.tags()?;
+        }
+        Ok(())
+    }
+
+    /// Skips an array of 32-bit numbers.
+    pub(crate) fn skip_i32s(&mut self) -> Decoded<()> {
+        let count = self.length(Width::Bits32)?.unwrap_or(0);
+        self.take(count.saturating_mul(4)).map(drop)
     }
 
     /// Skips the tagged fields at the end of a structure, if the version has any.

@@ -1,5 +1,5 @@
-//! A manual encoder for responses that carry records or need exact control of their bytes. All other responses are
-//! encoded by the `kafka-protocol` crate.
+//! A manual encoder for responses that carry records or need exact control of their bytes, and for the requests of links.
+//! All other responses are encoded by the `kafka-protocol` crate.
 
 use crate::reader::Encoding;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -43,6 +43,10 @@ impl Writer {
 
     pub(crate) fn bool(&mut self, value: bool) {
         self.last.put_u8(value.into());
+    }
+
+    pub(crate) fn i8(&mut self, number: i8) {
+        self.last.put_i8(number);
     }
 
     pub(crate) fn i16(&mut self, number: i16) {

@@ -12,7 +12,7 @@ mod election_by_report;
 mod features;
 mod group_settings;
 mod group_storage;
-mod groups;
+pub(crate) mod groups;
 mod marks;
 mod partitions;
 mod placement;
@@ -31,6 +31,7 @@ use std::collections::BTreeSet;
 use quorate_types::{Bug, ErrorCode, Incarnation, Timestamp, TopicPartition, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
+pub use self::topics::MAX_TOPIC_PARTITIONS;
 use crate::codec::{self, CodecError};
 use crate::command::{Command, Envelope, LogId, Outcome, Refusal};
 use crate::event::cause::{Cause, Reason};
@@ -118,8 +119,8 @@ impl<'a> PendingImage<'a> {
             Command::FenceBroker { node, epoch, cause } => self.fence(*node, *epoch, cause),
             Command::BeginControlledShutdown { node, epoch } => self.begin_shutdown(*node, *epoch),
             Command::CreateTopic(create) => self.create_topic(create),
-            Command::AlterTopic(alter) => self.alter_topic(alter),
-            Command::AddPartitions(add) => self.add_partitions(add),
+            Command::AlterTopic(alter) => self.alter_own_topic(alter),
+            Command::AddPartitions(add) => self.add_own_partitions(add),
             Command::DeleteTopic { topic_id } => self.delete_topic(*topic_id),
             Command::AlterPartition(alter) => self.alter_partition(alter),
             Command::AlterPartitions { changes } => self.alter_partitions(changes),
@@ -176,6 +177,7 @@ impl<'a> PendingImage<'a> {
             Command::AlterRemoteLogs { changes } => self.alter_remote_logs(changes),
             Command::AlterStore(change) => self.alter_store(change),
             Command::RestoreTopic(restore) => self.restore_topic(restore),
+            Command::AlterLinks(change) => self.alter_links(change),
         }
     }
 }
@@ -211,6 +213,11 @@ impl MetadataImage {
             Outcome::Refused(refusal) => Err(refusal),
             _ => Ok(image),
         }
+    }
+
+    /// Returns the outcome that a command would have.
+    pub fn preview_outcome(&self, command: &Command) -> Outcome {
+        PendingImage::new(&mut self.clone(), self.applied, Timestamp::default()).run(command)
     }
 
     /// Applies an envelope and updates the rolling hash (M8). `entry` is the encoded envelope, if the caller has it.

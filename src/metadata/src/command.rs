@@ -29,6 +29,7 @@ use crate::image::election_by_report::ReportedLog;
 use crate::image::moves::ReplicaChange;
 use crate::image::partition::is_log_start;
 use crate::limits::ledger::is_privileged;
+use crate::links::command::LinkChange;
 
 /// The position of an entry in the metadata log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -536,6 +537,8 @@ pub enum Command {
     AlterStore(StoreChange),
     /// Creates a topic from the objects of a deleted one (TS-24).
     RestoreTopic(RestoreTopic),
+    /// Changes a link or its mirrors (LK-1).
+    AlterLinks(Box<LinkChange>),
 }
 
 /// The reason why a command was refused.

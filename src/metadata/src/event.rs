@@ -185,6 +185,16 @@ event_kinds! { subject;
     ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
     /// A group's settings have changed.
     GroupAltered(settings: Arc<str>) = "group-altered", "{subject}: {settings}";
+    /// A link was created, changed or deleted.
+    LinkAltered(change: Arc<str>) = "link-altered", "{change}";
+    /// A topic has entered another state as a mirror (LK-2).
+    MirrorAltered(change: Arc<str>) = "mirror-altered", "{subject} {change}";
+    /// A link has stopped copying a partition or a topic (LK-10).
+    MirrorFailed(reason: Arc<str>) = "mirror-failed", "{subject} is no longer copied: {reason}";
+    /// The source has deleted records before the link could copy them (LK-8).
+    RecordsNotCopied(from: Offset, to: Offset) = "records-not-copied",
+        "{subject}: the source deleted the records at offsets {from} to {} before they were copied",
+        to.get().saturating_sub(1);
 }
 
 fn mark_change(mark: BrokerMark) -> &'static str {

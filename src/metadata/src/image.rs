@@ -52,6 +52,7 @@ use crate::image::topic::Topic;
 use crate::image::transactions::Transactions;
 use crate::limits::group_accounts::GroupAccounts;
 use crate::limits::topic_accounts::TopicAccounts;
+use crate::links::state::Links;
 
 /// All metadata of the cluster as of one entry of the metadata log.
 #[derive(Debug, Clone, PartialEq)]
@@ -71,6 +72,7 @@ pub struct MetadataImage {
     pub(crate) topic_defaults: Arc<TopicDefaults>,
     pub(crate) partitions: OrdMap<TopicPartition, Arc<Registration>>,
     pub(crate) store: StoreState,
+    pub(crate) links: Links,
     pub(crate) origins: Origins,
     pub(crate) next_producer_id: u64,
     pub(crate) producer_epochs: ProducerEpochs,
@@ -118,6 +120,7 @@ impl MetadataImage {
             topic_defaults: Arc::default(),
             partitions: OrdMap::new(),
             store: StoreState::default(),
+            links: Links::default(),
             origins: OrdMap::new(),
             next_producer_id: 0,
             producer_epochs: ProducerEpochs::default(),
@@ -173,6 +176,11 @@ impl MetadataImage {
     /// The transactional producers, and the outcomes of their transactions.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The links to other clusters, and their mirrors.
+    pub fn links(&self) -> &Links {
+        &self.links
     }
 
     /// The effective cluster settings, including defaults.

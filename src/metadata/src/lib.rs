@@ -13,12 +13,13 @@ mod event;
 mod features;
 mod image;
 mod limits;
+mod links;
 #[cfg(test)]
 mod test_cluster;
 
-pub use apply::Applied;
 pub use apply::recovery::restore::Restore;
 pub use apply::recovery::{Recovery, RecoveryError};
+pub use apply::{Applied, MAX_TOPIC_PARTITIONS};
 pub use codec::{CodecError, ImageError};
 pub use command::group::{
     AlterGroup, AlterGroupSettings, ClassicChange, Committer, ExpiryReport, GroupClaim,
@@ -78,4 +79,11 @@ pub use image::transactions::{
 };
 pub use limits::ledger::Ledger;
 pub use limits::stored_size::{MAX_SNAPSHOT_BYTES, offset_bytes};
+pub use links::command::{
+    CopiedGroup, CopiedOffset, LeaderChange, LinkChange, MirrorVersion, ResumedMirror, RoundChange,
+};
+pub use links::state::{
+    COPIED_SETTINGS, Handover, Link, LinkSettings, Links, MAX_LINKS, Mirror, MirrorPartition,
+    MirrorState, RoundId,
+};
 pub use quorate_auth::{Secret, Tenant};

@@ -15,7 +15,7 @@ mod verifiers;
 pub use self::authority::{Authority, CertificateRequest, IssuedCertificate};
 pub(crate) use self::certificate::chain_fingerprints;
 pub use self::certificate::{Certificate, NODE_GRACE};
-pub use self::client::ClientFolder;
+pub use self::client::{ClientFolder, ClientLogin};
 pub use self::folder::{CA_FILE, CERTIFICATE_FILE, FolderError, KEY_FILE, LOGIN_FILE, TOKEN_FILE};
 pub use self::node::{FailedHandshake, NodeTls, TlsPolicy};
 pub(crate) use self::verifiers::{CertificateRejected, explain, web_client};

@@ -100,6 +100,20 @@ impl Transport {
     }
 }
 
+impl ClientFolder {
+    /// Opens a TLS connection for a protocol other than HTTP, and verifies the server's host name.
+    ///
+    /// # Errors
+    /// As for [`Conn::open`], and if the handshake fails or takes 10 s.
+    pub async fn connect(&self, to: &Endpoint) -> io::Result<Conn> {
+        let mut config = ClientConfig::clone(&self.config());
+        config.alpn_protocols.clear();
+
+        let stream = encrypt(dial(to).await?, to, Arc::new(config)).await?;
+        Ok(Conn::encrypted(stream))
+    }
+}
+
 impl NodeTls {
     fn without_tls(&self, stream: TcpStream, to: &Endpoint) -> io::Result<Conn> {
         if self.mode() == Mode::On {

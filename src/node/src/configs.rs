@@ -36,6 +36,7 @@ pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayC
         max_transaction_timeout: settings.transaction_timeout_max,
         partitions: settings.num_partitions,
         replication_factor: settings.default_replication_factor,
+        max_groups: settings.max_groups as u64,
         has_store: settings.store.is_some(),
         // Long polls from one node may take only a small part of another node's request limit.
         forwarded_polls: (settings.max_requests / 16).max(1),

@@ -7,6 +7,7 @@
 mod expired;
 mod exposition;
 mod findings;
+mod links;
 mod process;
 mod queues;
 mod remote_logs;
@@ -88,6 +89,12 @@ impl Gauges {
         self.disk(&mut out);
         topics::write(&mut out, &image, self.broker.topic_usage());
         remote_logs::write(&mut out, &image, &self.broker);
+        links::write(
+            &mut out,
+            &image,
+            &self.insight.own_link_statuses(),
+            self.broker.time(),
+        );
         process::write(&mut out, self.insight.started());
         out.0
     }

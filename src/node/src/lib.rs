@@ -9,10 +9,10 @@
 mod configs;
 mod error;
 mod gauges;
+mod inspection;
 mod kafka;
 mod listen;
 mod node;
-mod queues;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -13,8 +13,9 @@ use quorate_broker::{Broker, BrokerError, NotReady, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
 use quorate_controller::{LivenessTiming, run_planner, run_store_duties, run_transaction_timeouts};
-use quorate_gateway::{Admission, Gateway, sweep_logins};
+use quorate_gateway::{Admission, Gateway, run_links, sweep_logins};
 use quorate_insight::Insight;
+use quorate_kafka::SourceConnector;
 use quorate_log::{DataDirectory, Delays};
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{Quorum, QuorumHandle};
@@ -35,9 +36,9 @@ use crate::configs::{
 };
 use crate::error::NodeError;
 use crate::gauges::Gauges;
+use crate::inspection::GatewayInspector;
 use crate::kafka;
 use crate::listen::listen;
-use crate::queues::GatewayQueues;
 use crate::tls::TlsManager;
 
 /// How long open calls may take to end when a server stops.
@@ -72,6 +73,8 @@ pub struct Node {
     grpc: GrpcServices,
     /// Ends the streams of the HTTP API.
     stop_http_streams: CancellationToken,
+    /// Stops the fetchers and coordinators of links.
+    stop_links: CancellationToken,
     clients: ServerTask,
     kafka: ServerTask,
     internal: ServerTask,
@@ -157,7 +160,15 @@ fn gateway_and_insight(
     }
 
     let peers = Arc::new(Peers::new(quorum.clone()));
-    let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
+    let connector = Arc::new(SourceConnector::new(settings.link_credentials.clone()));
+    let gateway = Gateway::new(
+        me,
+        broker.clone(),
+        quorum.clone(),
+        peers.clone(),
+        connector,
+        config,
+    );
 
     let security_report = {
         let tls = tls.clone();
@@ -170,7 +181,7 @@ fn gateway_and_insight(
         broker.clone(),
         quorum.clone(),
         peers.clone(),
-        Box::new(GatewayQueues(gateway.clone())),
+        GatewayInspector(gateway.clone()),
         settings.explicit.clone(),
         security_report,
     );
@@ -293,6 +304,7 @@ impl Node {
             broker,
             grpc,
             stop_http_streams,
+            stop_links: CancellationToken::new(),
             clients,
             kafka,
             internal,
@@ -333,6 +345,10 @@ impl Node {
             count_events(quorum);
         }
         spawn(info_span!("history"), insight.record_history().boxed());
+
+        let links = run_links(gateway.clone(), self.directory.incarnation());
+        let links = self.stop_links.clone().run_until_cancelled_owned(links);
+        spawn(info_span!("links"), links.map(drop).boxed());
 
         let renewals = tls_manager.run(quorum.clone(), gateway.clone());
         spawn(info_span!("certificates"), renewals.boxed());
@@ -501,6 +517,7 @@ impl Node {
 
     /// Stops all components in order, and gives up on any that is still running at `deadline`.
     async fn close(self, deadline: Instant) -> Result<(), NodeError> {
+        self.stop_links.cancel();
         tokio::join!(self.clients.stop(deadline), self.kafka.stop(deadline));
 
         let time_left = deadline.saturating_duration_since(Instant::now());

@@ -14,6 +14,7 @@ use crate::commands::cluster::args::ClusterCommand;
 use crate::commands::consume::args::ConsumeArgs;
 use crate::commands::group::args::GroupCommand;
 use crate::commands::healthcheck::args::HealthcheckArgs;
+use crate::commands::link::args::LinkCommand;
 use crate::commands::log::args::LogCommand;
 use crate::commands::partition::args::PartitionCommand;
 use crate::commands::produce::args::ProduceArgs;
@@ -108,6 +109,16 @@ pub enum Command {
             quorate cluster events --follow"
     )]
     Cluster(ClusterCommand),
+    /// Copy topics from another cluster with the same offsets, to migrate or to keep a standby
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate link check --source kafka1:9092\n  \
+            quorate link create old --source kafka1:9092 --topics 'orders.*'\n  \
+            quorate link describe old\n  \
+            quorate link promote old"
+    )]
+    Link(Box<LinkCommand>),
     /// Show a live, read-only view of nodes, topics, groups and events
     #[command(after_help = "Keys:\n  \
         1 2 3 4   switch to nodes, topics, groups or events\n  \

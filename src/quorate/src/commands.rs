@@ -7,6 +7,7 @@ pub(crate) mod consume;
 pub(crate) mod group;
 pub(crate) mod healthcheck;
 mod latest;
+pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod partition;
 pub(crate) mod produce;

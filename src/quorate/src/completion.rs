@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate, Shell};
 use futures::future::select_ok;
-use quorate_client::{Client, ClientError, ClientOptions};
+use quorate_client::{Client, ClientError, ClientOptions, Detail};
 use quorate_proto::v1::GroupSummary;
 use quorate_types::Endpoint;
 use tokio::runtime::Builder;
@@ -66,6 +66,16 @@ pub(crate) fn topics() -> ArgValueCompleter {
         candidates(prefix, async |client| {
             let topics = client.list_topics().await?;
             Ok(topics.into_iter().map(|topic| topic.name).collect())
+        })
+    })
+}
+
+/// Completes names of links.
+pub(crate) fn links() -> ArgValueCompleter {
+    ArgValueCompleter::new(|prefix: &OsStr| {
+        candidates(prefix, async |client| {
+            let response = client.describe_links(None, Detail::Summary).await?;
+            Ok(response.links.into_iter().map(|link| link.name).collect())
         })
     })
 }

@@ -58,12 +58,15 @@ fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), Inval
 /// Fails if the file cannot be read or does not define the cluster.
 pub(crate) fn resolve(global: &mut Global) -> Result<(), Failure> {
     // In `acl allow --cluster`, the flag has no value and means the cluster resource.
-    let Some(name) = global.cluster.as_ref().filter(|name| !name.is_empty()) else {
-        return Ok(());
-    };
+    match global.cluster.clone() {
+        Some(name) if !name.is_empty() => select(global, "--cluster", &name),
+        _ => Ok(()),
+    }
+}
 
-    let to_failure =
-        |reason: String| Failure::usage(format!("cannot use --cluster {name}"), reason);
+/// Like [`resolve`], for the cluster that another flag names.
+pub(crate) fn select(global: &mut Global, flag: &str, name: &str) -> Result<(), Failure> {
+    let to_failure = |reason: String| Failure::usage(format!("cannot use {flag} {name}"), reason);
     let path = path().ok_or_else(|| to_failure("HOME is not set".to_owned()))?;
     let text = std::fs::read_to_string(&path);
     let text = text.map_err(|error| to_failure(format!("{}: {error}", path.display())))?;

@@ -168,7 +168,7 @@ fn terminal_width() -> Option<usize> {
 /// Creates a cell, colored if its text is a state that needs attention. Colors are shown only in a terminal.
 fn colored(text: String) -> Cell {
     let color = match text.as_str() {
-        "fenced" | "offline" => Some(Color::Red),
+        "fenced" | "offline" | "failed" => Some(Color::Red),
         "shutting-down" | "reconciling" => Some(Color::Yellow),
         _ => None,
     };

@@ -21,6 +21,8 @@ pub struct RecordSummary {
     pub min_timestamp: Option<Timestamp>,
     /// Whether each record has a key.
     pub has_all_keys: bool,
+    /// The decompressed size of the records in bytes, without their length fields.
+    pub size: usize,
 }
 
 /// The maximum number of invalid records that are reported for one batch. With its default settings, librdkafka puts
@@ -79,7 +81,8 @@ impl Batch {
         Ok(invalid_records)
     }
 
-    /// Checks the records of a produced batch.
+    /// Checks the records of a produced or copied batch. Their offsets must ascend within the batch's range, so they are
+    /// consecutive in a batch from [`Self::parse_produced`].
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if they are larger than `limit` bytes when decompressed, or if they would fill a zstd window of
@@ -126,10 +129,12 @@ fn check_body(
         max_timestamp: Timestamp::from_millis(-1),
         min_timestamp: None,
         has_all_keys: true,
+        size: 0,
     };
 
     let mut bytes_left = limit;
-    for index in 0..header.record_count {
+    let mut lowest_delta = 0;
+    for _ in 0..header.record_count {
         let length = usize::try_from(read_int(&mut records)?).map_err(|_| LENGTH_MISMATCH)?;
         bytes_left = bytes_left
             .checked_sub(length)
@@ -139,13 +144,13 @@ fn check_body(
             .fill_buf()
             .map_err(|_| BatchError::Records(CORRUPT))?;
         let is_consumed = if let Some(mut record) = buffered.get(..length) {
-            summary.add(header, index, &mut record)?;
+            summary.add(header, &mut lowest_delta, &mut record)?;
             let is_consumed = record.is_empty();
             records.consume(length);
             is_consumed
         } else {
             let mut record = records.by_ref().take(length as u64);
-            summary.add(header, index, &mut record)?;
+            summary.add(header, &mut lowest_delta, &mut record)?;
             record.limit() == 0
         };
         if !is_consumed {
@@ -154,7 +159,10 @@ fn check_body(
     }
 
     match records.fill_buf() {
-        Ok([]) => Ok(summary),
+        Ok([]) => Ok(RecordSummary {
+            size: limit - bytes_left,
+            ..summary
+        }),
         Ok(_) => Err(BatchError::Records("bytes follow the last record")),
         Err(_) => Err(BatchError::Records(CORRUPT)),
     }
@@ -165,7 +173,7 @@ impl RecordSummary {
     fn add(
         &mut self,
         header: &BatchHeader,
-        index: u32,
+        lowest_delta: &mut i64,
         record: &mut impl BufRead,
     ) -> Result<(), BatchError> {
         // Kafka defines no record attributes yet.
@@ -177,11 +185,13 @@ impl RecordSummary {
             self.min_timestamp = Some(time);
         }
 
-        if i64::from(read_int(record)?) != i64::from(index) {
+        let offset_delta = i64::from(read_int(record)?);
+        if !(*lowest_delta..=header.last_offset_delta.into()).contains(&offset_delta) {
             return Err(BatchError::Records(
                 "the record offsets are not consecutive from 0",
             ));
         }
+        *lowest_delta = offset_delta + 1;
 
         let key_length = read_int(record)?;
         self.has_all_keys &= key_length >= 0;

@@ -13,9 +13,9 @@ mod epochs;
 mod fields;
 mod filter;
 mod header;
-mod json_input;
 mod marker;
 mod message_set;
+mod mirror;
 mod partitioner;
 mod producers;
 mod record;
@@ -31,9 +31,9 @@ pub use check::{InvalidRecord, RecordDefect, RecordSummary};
 pub use epochs::LeaderEpochCache;
 pub use filter::{Filter, FilterError};
 pub use header::{BatchError, BatchHeader, HEADER_LEN, MARKER_LEN, Marker, ProducerTag};
-pub use json_input::InputRecord;
 pub use marker::{AbortedBatches, AbortedTransaction};
 pub use message_set::to_message_set;
+pub use mirror::{ConversionError, MirrorRange, SourceRecords, filler};
 pub use partitioner::{StickyPartitioner, partition_for_key};
 pub use producers::{
     OpenTransaction, ProducerState, ProducerStates, SILENT_ROUNDS, SequenceCheck, SequenceError,
@@ -42,5 +42,6 @@ pub use producers::{
 pub use quorate_types::{Compression, UnknownCompression};
 pub use record::{Headers, Record, RecordHeader};
 pub use record_codec::Records;
+pub use record_json::input::InputRecord;
 pub use record_json::{put_record, record_as_json};
 pub use scan::{Scan, ScannedRecord};

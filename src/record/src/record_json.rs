@@ -1,6 +1,8 @@
 //! Converts a record to a JSON object. A key or value that is valid UTF-8 becomes a string. Any other is encoded in
 //! base64 and stored as `key_base64` or `value_base64`.
 
+pub(crate) mod input;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};

@@ -14,10 +14,10 @@ use quorate_log::{
     LogStart, ReadError, RepairError, RepairTicket, Repaired,
 };
 use quorate_metadata::{Command, MetadataImage, Transactions};
-use quorate_record::Batch;
+use quorate_record::{Batch, MirrorRange};
 use quorate_types::{
-    Acks, ByteSize, ClusterTime, ErrorCode, Lanes, LeaderEpoch, NodeId, Offset, ProducerEpoch,
-    ProducerId, Sequence, SubscriptionId, Timestamp, TransactionKey,
+    Acks, ByteSize, ClusterTime, ErrorCode, Lanes, LeaderEpoch, LinkName, NodeId, Offset,
+    ProducerEpoch, ProducerId, Sequence, SubscriptionId, Timestamp, TransactionKey,
 };
 
 use crate::messages::{FollowerMessage, LeaderMessage};
@@ -219,6 +219,16 @@ pub struct Produce {
     pub size_limit: SizeLimit,
 }
 
+/// A request to append records that a link has fetched (LK-6). It is answered like a write with `acks=1`.
+#[derive(Debug)]
+pub struct CopyRange {
+    pub id: RequestId,
+    /// The leader epoch in which the link has compared this log with the source's.
+    pub leader_epoch: LeaderEpoch,
+    /// It must start at the log end.
+    pub range: MirrorRange,
+}
+
 /// How large a produced batch may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SizeLimit {
@@ -318,6 +328,8 @@ pub enum Event {
     View(PartitionView),
     /// A client sent a batch.
     Produce(Produce),
+    /// A link has fetched records for this mirror.
+    Copy(CopyRange),
     /// A follower sent a message.
     FromFollower {
         stream: StreamId,
@@ -561,6 +573,15 @@ pub enum ProduceError {
         /// Its free bytes.
         free: u64,
     },
+    /// Only a link may write to the topic (LK-7).
+    #[error(
+        "the topic is a read-only mirror of link {0}; write to the source cluster, or promote the topic with \
+         `quorate link promote {0}`"
+    )]
+    Mirror(LinkName),
+    /// The topic is changing between a mirror and an ordinary topic (LK-14). Nothing was appended.
+    #[error("the topic is being handed over by link {0}; try again")]
+    Handover(LinkName),
     /// The disk failed.
     #[error("the log failed: {0}")]
     Storage(String),
@@ -576,9 +597,11 @@ impl ProduceError {
             Self::FencedEpoch { .. } => ErrorCode::FencedLeaderEpoch,
             Self::UnknownEpoch { .. } => ErrorCode::UnknownLeaderEpoch,
             Self::NotEnoughReplicas { .. }
+            | Self::Handover(_)
             | Self::TooManyTransactions(_)
             | Self::EarlierTransactionOpen(_) => ErrorCode::NotEnoughReplicas,
             Self::UnexpectedEnd { .. } => ErrorCode::UnexpectedEndOffset,
+            Self::Mirror(_) => ErrorCode::PolicyViolation,
             Self::TimedOut => ErrorCode::RequestTimedOut,
             Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,

@@ -246,6 +246,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 self.unsettled_bytes += produce.batch.size();
                 self.feed(shell, partition, event);
             }
+            Event::Copy(copy) => {
+                self.unsettled_bytes += copy.range.size();
+                self.feed(shell, partition, event);
+            }
             Event::Flushed(_) | Event::Read(_) | Event::Compacted { .. } => {
                 self.feed(shell, partition, event);
             }

@@ -11,6 +11,7 @@
 
 mod isr;
 pub(crate) mod kept_epochs;
+mod mirror;
 pub(crate) mod produce;
 mod push;
 #[cfg(test)]
@@ -25,8 +26,8 @@ use quorate_log::{Dir, LogStart, PartitionLog};
 use quorate_metadata::AlterPartition;
 use quorate_record::ProducerStates;
 use quorate_types::{
-    BrokerEpoch, Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, SubscriptionId,
-    Timestamp, is_injected,
+    BrokerEpoch, Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, RaftIndex,
+    SubscriptionId, Timestamp, is_injected,
 };
 
 use crate::copying::SendPace;
@@ -297,6 +298,8 @@ pub(crate) struct ReplicaLeader {
     /// tombstone horizon in the registration (R20).
     pub(crate) unclean_horizon: Offset,
     pub(crate) transactions: WatchedTransactions,
+    /// The state index of the mirror for which this leader has reported a handover (LK-14).
+    pub(crate) reported_handover: Option<RaftIndex>,
 }
 
 impl ReplicaLeader {
@@ -316,6 +319,7 @@ impl ReplicaLeader {
             clean_since: None,
             unclean_horizon: Offset::ZERO,
             transactions: WatchedTransactions::default(),
+            reported_handover: None,
         };
         leader.sync_followers(epoch_start, now);
         leader

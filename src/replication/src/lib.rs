@@ -37,9 +37,9 @@ mod view;
 pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
-    Action, Clocks, ConfirmedImage, Context, Event, FirstSequence, LeaderLink, NoStreams, Peer,
-    Produce, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit,
-    ReadTicket, RequestId, SizeLimit, Status, StreamId, Streams, Timing,
+    Action, Clocks, ConfirmedImage, Context, CopyRange, Event, FirstSequence, LeaderLink,
+    NoStreams, Peer, Produce, ProduceError, Produced, ProposalId, ProposalResult, ReadDone,
+    ReadKind, ReadPermit, ReadTicket, RequestId, SizeLimit, Status, StreamId, Streams, Timing,
 };
 pub use host::ReplicaHost;
 pub use host::disk_jobs::{DiskJob, DiskJobDone};
@@ -75,4 +75,4 @@ pub use remote::recovery::{FoundLog, LocalLogs, find_remote_log};
 pub use remote::store::{Creation, ObjectStore, StoreError};
 pub use remote::uploader::{UploadWait, Uploader};
 pub use replica::Replica;
-pub use view::{MoveThrottles, PartitionView};
+pub use view::{MirrorView, MoveThrottles, PartitionView};

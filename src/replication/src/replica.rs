@@ -225,6 +225,7 @@ impl<D: Dir> Replica<D> {
         match event {
             Event::View(view) => self.on_view(cx, view, out),
             Event::Produce(produce) => self.produce(cx, produce, out),
+            Event::Copy(copy) => self.copy(cx, copy, out),
             Event::FromFollower {
                 stream,
                 from,
@@ -386,6 +387,7 @@ impl<D: Dir> Replica<D> {
         }
 
         self.report_unclean_start(cx);
+        self.report_handover(cx.now);
         self.report_log_if_awaited(cx.now);
         self.send_quorum_report(cx.now, out);
         self.start_flush(cx.now, out);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_config::{Throttle, TopicSettings};
-use quorate_metadata::{BrokerState, DiskState, MetadataImage, Registration, RemoteLog};
+use quorate_metadata::{BrokerState, DiskState, MetadataImage, Mirror, Registration, RemoteLog};
 use quorate_types::{
     BrokerEpoch, Bug, Lanes, NodeId, Offset, RaftIndex, TopicPartition, is_injected,
 };
@@ -20,6 +20,8 @@ pub struct PartitionView {
     pub settings: TopicSettings,
     /// The partition's remote log, if its topic has `remote.storage.enable`.
     pub remote: Option<Arc<RemoteLog>>,
+    /// The partition's role in a link, if its topic belongs to one.
+    pub mirror: Option<Box<MirrorView>>,
     /// The ID of this broker.
     pub me: NodeId,
     /// The broker epoch of this process, or zero before it has registered.
@@ -41,6 +43,25 @@ pub struct PartitionView {
     /// The lanes of the stream on which this broker follows the leader (R24). They stay the same during a leader epoch,
     /// because a broker loses its roles when it registers with another number of loops.
     pub stream_lanes: Lanes,
+}
+
+/// A partition of a topic that belongs to a link (LK-2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MirrorView {
+    /// The topic's state.
+    pub topic: Mirror,
+    /// Whether a leader has reported the end of the log since that state began (LK-14).
+    pub is_handed_over: bool,
+}
+
+impl MirrorView {
+    fn of(image: &MetadataImage, id: &TopicPartition) -> Option<Self> {
+        let links = image.links();
+        Some(Self {
+            topic: links.mirror(id.topic_id)?.clone(),
+            is_handed_over: links.partition(id)?.handover.is_some(),
+        })
+    }
 }
 
 /// Kafka's replication throttles that apply to the move of a partition (OPS-30). Each rate is in bytes per second, and
@@ -99,6 +120,7 @@ impl PartitionView {
             registration,
             settings,
             remote: image.remote_log(id).cloned(),
+            mirror: MirrorView::of(image, id).map(Box::new),
             me,
             my_epoch: my_epoch.unwrap_or_default(),
             is_serving,

@@ -2,6 +2,7 @@
 
 pub(crate) mod describe;
 pub(crate) mod history;
+pub(crate) mod links;
 pub(crate) mod loads;
 pub(crate) mod open_transactions;
 pub(crate) mod queues;

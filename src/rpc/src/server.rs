@@ -24,12 +24,14 @@ use quorate_net::{
     accept, serve_http1, serve_http2, tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
+use quorate_proto::internal::link_peers_server::LinkPeersServer;
 use quorate_proto::internal::queues_server::QueuesServer;
 use quorate_proto::v1::FILE_DESCRIPTOR_SET;
 use quorate_proto::v1::admin_server::AdminServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::consumer_server::ConsumerServer;
 use quorate_proto::v1::groups_server::GroupsServer;
+use quorate_proto::v1::links_server::LinksServer;
 use quorate_proto::v1::producer_server::ProducerServer;
 use quorate_proto::v1::replicas_server::ReplicasServer;
 use quorate_proto::v1::security_server::SecurityServer;
@@ -117,6 +119,7 @@ fn client_services(grpc: &GrpcServices, admission: Arc<Admission>) -> Router {
                 .max_encoding_message_size(MESSAGE_BYTES),
         )
         .add_service(ClusterServer::new(grpc.clone()))
+        .add_service(LinksServer::new(grpc.clone()))
         .add_service(ReplicasServer::new(grpc.clone()))
         .add_service(SecurityServer::new(grpc.clone()).max_encoding_message_size(MESSAGE_BYTES));
 
@@ -346,6 +349,9 @@ pub async fn serve_nodes(
             QueuesServer::new(services.grpc.clone())
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES),
+        )
+        .add_service(
+            LinkPeersServer::new(services.grpc.clone()).max_decoding_message_size(MESSAGE_BYTES),
         )
         .prepare()
         .into_axum_router()

@@ -3,7 +3,9 @@
 mod admin;
 mod cluster;
 pub(crate) mod control;
+mod links;
 mod partitions;
+mod protection;
 mod recovery;
 mod replicas;
 mod security;

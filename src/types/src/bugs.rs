@@ -397,6 +397,26 @@ pub enum Bug {
     SettleByHighestLoop,
     /// The close of one stream ends the subscriptions on all streams to its leader (violates R24).
     CloseAllStreams,
+    /// A link copies the batches of aborted transactions (violates LK-5).
+    CopyAbortedBatch,
+    /// A copied batch keeps the ID of its producer at the source (violates LK-5).
+    KeepSourceProducer,
+    /// A leader epoch of a mirror begins with a gap (violates LK-6).
+    EpochBeginsWithGap,
+    /// A leader appends copies although its image shows the promotion (violates LK-6).
+    CopyAfterPromotion,
+    /// A leader reports the end of a handover as soon as the high watermark has reached it (violates LK-14).
+    HandoverAtHighWatermark,
+    /// A round reads the source's high watermarks before its committed offsets (violates LK-11).
+    EndsBeforeOffsets,
+    /// A round does not update the topics after it has read the committed offsets (violates LK-11).
+    TopicsBeforeOffsets,
+    /// A mirror with records deletes them when it skips to the source's log start (violates LK-8).
+    DeleteOnSkip,
+    /// A leader copies without checking whether the source's log has diverged (violates LK-9).
+    SkipDivergenceCheck,
+    /// A link overwrites the offsets of a group that clients of this cluster have used (violates LK-13).
+    OverwriteMovedGroup,
 }
 
 #[cfg(all(test, debug_assertions))]

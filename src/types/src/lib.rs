@@ -34,7 +34,7 @@ pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
 pub use invalid_value::InvalidValue;
 pub use lanes::{Lanes, LoopCount};
 pub use modes::{Acks, Durability, TimestampType};
-pub use names::{InvalidTopicName, TopicName};
+pub use names::{InvalidLinkName, InvalidTopicName, LinkName, TopicName};
 pub use numbers::{
     BrokerEpoch, CommitSeq, CoordinatorEpoch, GroupEpoch, GroupShard, LeaderEpoch, NegativeNumber,
     Offset, PartitionEpoch, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence,

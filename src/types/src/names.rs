@@ -1,4 +1,4 @@
-//! Validated topic names.
+//! Validated names of topics and links.
 
 use std::fmt;
 use std::sync::Arc;
@@ -80,6 +80,79 @@ impl TryFrom<String> for TopicName {
 
 impl From<TopicName> for String {
     fn from(name: TopicName) -> Self {
+        name.0.as_ref().into()
+    }
+}
+
+const LINK_CLIENT_ID_PREFIX: &str = "quorate-link-";
+
+/// The name of a link: 1 to 64 characters of `[a-z0-9_-]`. It also names a directory of credentials (LK-3), so it has no
+/// dots and no capital letters.
+#[derive(
+    Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(try_from = "String", into = "String")]
+pub struct LinkName(Arc<str>);
+
+/// A link name is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a link name must have 1 to 64 characters; use only a-z, 0-9, '_' and '-'")]
+pub struct InvalidLinkName;
+
+impl LinkName {
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// [`InvalidLinkName`].
+    pub fn new(name: &str) -> Result<Self, InvalidLinkName> {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
+        if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
+            Ok(Self(name.into()))
+        } else {
+            Err(InvalidLinkName)
+        }
+    }
+
+    /// The client ID that the link sends to its source.
+    pub fn client_id(&self) -> String {
+        format!("{LINK_CLIENT_ID_PREFIX}{self}")
+    }
+
+    /// The inverse of [`Self::client_id`], with which a source recognizes its standby.
+    pub fn from_client_id(client_id: &str) -> Option<Self> {
+        Self::new(client_id.strip_prefix(LINK_CLIENT_ID_PREFIX)?).ok()
+    }
+
+    /// Returns the name as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for LinkName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::str::FromStr for LinkName {
+    type Err = InvalidLinkName;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::new(name)
+    }
+}
+
+impl TryFrom<String> for LinkName {
+    type Error = InvalidLinkName;
+
+    fn try_from(name: String) -> Result<Self, Self::Error> {
+        Self::new(&name)
+    }
+}
+
+impl From<LinkName> for String {
+    fn from(name: LinkName) -> Self {
         name.0.as_ref().into()
     }
 }

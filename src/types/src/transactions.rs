@@ -31,6 +31,9 @@ impl ProducerOwner {
 }
 
 impl ProducerId {
+    /// The id in the fillers of mirrors (LK-5). It has the highest number of a transactional producer, which is never allocated.
+    pub const FILLER: Self = Self::transactional((1 << 40) - 1);
+
     /// Builds the id of an idempotent producer. Only the lowest 41 bits of `serial` are used.
     pub const fn idempotent(owner: ProducerOwner, serial: u64) -> Self {
         Self::new((owner.0 as u64) << SERIAL_BITS | Self::new(serial).serial())

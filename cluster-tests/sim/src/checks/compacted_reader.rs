@@ -61,7 +61,8 @@ impl LatestValues {
             return false;
         };
 
-        for batch in Batch::split(read.bytes).expect("a log holds batches") {
+        let batches = Batch::split(read.bytes).expect("a log holds batches");
+        for batch in batches.iter().filter(|batch| !batch.header().is_control) {
             for record in batch.records().expect("producers send valid records") {
                 if let Some(key) = record.key
                     && record.offset >= start

@@ -18,6 +18,8 @@ pub(crate) enum Compaction {
     Never,
     WithoutTransactions,
     WithTransactions,
+    /// The partition may be a mirror, whose log has gaps even before it is compacted.
+    WithGaps,
 }
 
 pub(crate) struct PartitionMonitor {
@@ -67,7 +69,8 @@ pub(crate) struct PartitionMonitor {
 
 impl PartitionMonitor {
     /// Creates a monitor. A compacted partition in a run with transactions gets no batch checkers, because they cannot
-    /// explain how transactions are compacted. The transaction oracle checks it instead.
+    /// explain how transactions are compacted. The transaction oracle checks it instead. Likewise, I60 and I61 check
+    /// a compacted mirror.
     pub(crate) fn new(compaction: Compaction) -> Self {
         let restores_batches = compaction == Compaction::WithoutTransactions;
         Self {
@@ -83,7 +86,7 @@ impl PartitionMonitor {
             retention_safety: RetentionSafety::default(),
             conditions: ConditionalAppends::default(),
             checkers: match compaction {
-                Compaction::WithTransactions => Vec::new(),
+                Compaction::WithTransactions | Compaction::WithGaps => Vec::new(),
                 Compaction::Never | Compaction::WithoutTransactions => {
                     invariants::partition_checkers()
                 }
@@ -95,7 +98,8 @@ impl PartitionMonitor {
             elected_copies: BTreeMap::new(),
             may_have_unreported_loss: false,
             originals: restores_batches.then(OriginalBatches::default),
-            latest_values: restores_batches.then(LatestValues::default),
+            latest_values: (restores_batches || compaction == Compaction::WithGaps)
+                .then(LatestValues::default),
             reader: FetchPosition::default(),
             read_positions: Vec::new(),
         }

@@ -61,7 +61,10 @@ pub struct ObservedReplica {
     pub generation: u64,
     /// The clean end of the logs from which this one has copied, if it has records (OPS-10).
     source_clean_end: Option<Offset>,
-    repairs: u64,
+    /// The number of segments that were replaced because they were damaged.
+    pub repairs: u64,
+    /// Whether a link may have left offsets without a batch.
+    pub has_link_gaps: bool,
     on_disk: DurablePrefix,
 }
 
@@ -85,6 +88,7 @@ impl ObservedReplica {
             generation: 0,
             source_clean_end: None,
             repairs: 0,
+            has_link_gaps: false,
             on_disk: DurablePrefix::default(),
         }
     }
@@ -132,7 +136,7 @@ impl ObservedReplica {
         self.previous_batch_count = self.batches.len();
         let from = self.batches.last().map_or(start, |batch| batch.end);
         let batches = read_batches(&log.reader(), from, end);
-        let has_gaps = originals.is_some();
+        let has_gaps = originals.is_some() || self.has_link_gaps;
         let result = match originals {
             Some((originals, horizon)) => {
                 originals.on_high_watermark(high_watermark);
@@ -197,7 +201,7 @@ impl ObservedReplica {
 }
 
 /// Reads the batches from `from` to `end`, or up to the first unreadable file.
-fn read_batches(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
+pub(crate) fn read_batches(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
     let mut batches = Vec::new();
     while from < end {
         let Ok(read) = log.read(Offset::new(from), Offset::new(end), 64 << 10) else {

@@ -182,8 +182,8 @@ pub(crate) enum ProposalPurpose {
     Groups(GroupProposal),
     /// A change of a remote log, with the call that waits for it.
     RemoteLog(TaskCallId),
-    /// A proposal for a queue, with the work that waits for its outcome or its timeout.
-    Queue(Continuation<Option<Outcome>>),
+    /// A proposal for a queue or a link, with the work that waits for its outcome or its timeout.
+    Continue(Continuation<Option<Outcome>>),
 }
 
 /// A broker's connection to the controller, which carries its heartbeats.

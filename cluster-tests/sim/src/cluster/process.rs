@@ -38,6 +38,7 @@ impl World {
         self.schedule_heartbeat(node);
         self.schedule_pulses(node);
         self.start_coordinator(node);
+        self.update_link_tasks(node);
         if self.is_permanently_blocked(node) {
             self.block_any_replica_loop(node);
         }
@@ -95,6 +96,9 @@ impl World {
         }
         if let Some(queue) = &mut self.queue {
             queue.end_process(node, self.now);
+        }
+        if let Some(link) = &mut self.link {
+            link.processes.remove(&node);
         }
 
         self.break_all_of(node);

@@ -94,6 +94,7 @@ impl World {
         number: ProposalId,
         command: Command,
     ) {
+        self.check_handover_report(&command);
         let Command::AlterPartition(change) = command else {
             return self.propose(node, ProposalPurpose::Replica(id, number), None, command);
         };
@@ -281,6 +282,7 @@ impl World {
             self.check_lease(fenced);
         }
         self.check_queue_entry(entry);
+        self.check_link_entry(entry);
         self.check_transactions_of_entry(entry.after);
     }
 
@@ -377,7 +379,7 @@ impl World {
             Some(ProposalPurpose::Groups(proposal)) => {
                 self.groups_proposal_done(node, proposal, Some(&outcome))
             }
-            Some(ProposalPurpose::Queue(then)) => then.run(self, Some(outcome)),
+            Some(ProposalPurpose::Continue(then)) => then.run(self, Some(outcome)),
             Some(ProposalPurpose::RemoteLog(call)) => {
                 self.remote_proposal_done(call, Some(&outcome))
             }
@@ -427,7 +429,7 @@ impl World {
                 self.groups_proposal_done(node, proposal, None)
             }
             Some(ProposalPurpose::RemoteLog(call)) => self.remote_proposal_done(call, None),
-            Some(ProposalPurpose::Queue(then)) => then.run(self, None),
+            Some(ProposalPurpose::Continue(then)) => then.run(self, None),
             Some(ProposalPurpose::Controller(term, about)) => {
                 self.controller_proposal_done(node, term, about)
             }

@@ -106,6 +106,7 @@ impl World {
         self.report_progress(node);
         self.update_coordinator_image(node);
         self.notify_queue_driver(node, None);
+        self.update_link_tasks(node);
     }
 
     /// Acts like an impatient operator, who stops more nodes as soon as a restarted one has registered.

@@ -111,8 +111,10 @@ impl World {
             return process.timekeeper.time(now, clock.wall(self.now));
         }
 
-        let depends_on_time =
-            self.setting_changes.is_some() || self.remote.is_some() || self.queue.is_some();
+        let depends_on_time = self.setting_changes.is_some()
+            || self.remote.is_some()
+            || self.queue.is_some()
+            || self.link.is_some();
         if depends_on_time && now.saturating_sub(process.controller_contact) <= SESSION_TIMEOUT {
             ClusterTime::exactly(true_time(self.now))
         } else {

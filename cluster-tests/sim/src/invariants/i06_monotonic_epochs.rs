@@ -1,4 +1,4 @@
-//! I6: leader epochs never decrease along a log, and its offsets have no gap.
+//! I6: leader epochs never decrease along a log, and its offsets have no gap unless a link has left one (LK-5).
 //!
 //! Not verified: the epoch cache, except through R4.
 
@@ -22,7 +22,9 @@ impl Checker for MonotonicEpochs {
         let first = replica.previous_batch_count.saturating_sub(1);
         for pair in replica.batches[first..].windows(2) {
             let [last, batch] = pair else { continue };
-            if last.epoch > batch.epoch || last.end != batch.base {
+            let is_in_place =
+                last.end == batch.base || replica.has_link_gaps && last.end < batch.base;
+            if last.epoch > batch.epoch || !is_in_place {
                 return Err(format!("node {node}: {batch:?} after {last:?}"));
             }
         }
@@ -31,7 +33,9 @@ impl Checker for MonotonicEpochs {
             .batches
             .last()
             .map_or(replica.log_start, |last| last.end);
-        if end == replica.log_end || replica.status == Status::Damaged {
+        // Recovery may have lost the batch that followed a gap, but not the segment that begins with it.
+        let ends_in_gap = replica.has_link_gaps && end < replica.log_end;
+        if end == replica.log_end || ends_in_gap || replica.status == Status::Damaged {
             Ok(())
         } else {
             Err(format!(

@@ -21,6 +21,7 @@ mod i17_move_safety;
 mod i21_durable_deletions;
 pub(super) mod i27_retention_safety;
 mod i30_missed_pulses;
+pub(crate) mod links;
 pub(crate) mod queues;
 pub(crate) mod remote;
 pub(crate) mod rules;

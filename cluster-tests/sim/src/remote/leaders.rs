@@ -74,6 +74,7 @@ impl LeaderLoop {
                     interval: self.interval,
                     has_store: image.store().is_shared_with(self.host.owner.node),
                     space_need: SpaceNeed::None,
+                    requested_end: Offset::ZERO,
                     holds_deletions: image.holds_deletions(),
                     writers: image.store().ownership.writers.clone(),
                     now: snapshot.now,

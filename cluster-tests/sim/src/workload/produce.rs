@@ -356,7 +356,7 @@ impl World {
         if let Some(then) = self.take_letter_write(id) {
             return then.run(self, result.is_ok());
         }
-        if self.transaction_write_answered(id, &result) {
+        if self.transaction_write_answered(id, &result) || self.copy_answered(id, &result) {
             return;
         }
         let Some(request) = self.clients.requests.get_mut(&id) else {
@@ -437,6 +437,15 @@ impl World {
         );
 
         if matches!(error, ProduceError::UnexpectedEnd { .. }) {
+            return;
+        }
+
+        // A client gives up on a mirror (LK-7).
+        if matches!(error, ProduceError::Mirror(_)) {
+            self.counts.link.refused_batches += 1;
+            let producer = &mut self.clients.producers[client];
+            producer.has_ended = true;
+            producer.batches.clear();
             return;
         }
 

@@ -197,7 +197,7 @@ impl World {
             return true_time((self.now + ms(ahead)).saturating_sub(behind));
         }
         let Some(changes) = &mut self.setting_changes else {
-            return if self.queue.is_some() {
+            return if self.queue.is_some() || self.link.is_some() {
                 true_time(self.now)
             } else {
                 Timestamp::from_millis(1)

@@ -64,7 +64,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
     ];
     let general = [
         "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
-        "GET /security", "GET /find?q=rights", "GET /metrics",
+        "GET /links", "GET /links/{link}", "GET /security", "GET /find?q=rights", "GET /metrics",
     ];
     all.splice(..0, general.map(|request| (request, enters)));
     let with_any_right = ["GET /", "GET /topics", "HEAD /live", "POST /search/stop"];
@@ -89,6 +89,7 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
         let filled = row
             .replace("{topic}", &actor.topic)
             .replace("{group}", &actor.group)
+            .replace("{link}", "old")
             .replace("{node}", "1");
         let words: Vec<&str> = filled.split(' ').collect();
         let form = words

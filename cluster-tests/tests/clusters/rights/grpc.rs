@@ -141,6 +141,9 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, level: "info".to_owned() }, may(AlterConfigs)),
         row!("Cluster/SetFeature", SetFeatureRequest { level: 1u32 }, may(Alter)),
         row!("Cluster/Backup", BackupRequest {}, false),
+        row!("Cluster/DescribeProtection", DescribeProtectionRequest {}, may(Describe)),
+        row!("Cluster/UploadRecords", UploadRecordsRequest {}, may(Alter)),
+        row!("Cluster/UploadMetadata", UploadMetadataRequest {}, may(Alter)),
         row!("Admin/RestoreTopic", RestoreTopicRequest { name: MISSING }, may(Alter)),
         row!("Admin/ListDeletedTopics", ListDeletedTopicsRequest {}, may(Describe)),
         row!("Replicas/RecoverPartition", RecoverPartitionRequest { topic: actor.topic.clone() }, may(Alter) && actor.has(Topic, Describe)),
@@ -181,12 +184,32 @@ fn rows_of_transactions(actor: &Actor) -> Vec<Row> {
     ]
 }
 
+/// Only super users may change links, or make nodes connect to a source (LK-3).
+#[rustfmt::skip]
+fn rows_of_links(actor: &Actor) -> Vec<Row> {
+    vec![
+        row!("Links/Describe", DescribeLinksRequest {}, actor.has(Cluster, Describe)),
+        row!("Links/CheckSource", LinkRequest { name: MISSING }, false),
+        row!("Links/Create", LinkRequest { name: MISSING }, false),
+        row!("Links/Alter", LinkRequest { name: MISSING }, false),
+        row!("Links/Delete", LinkName { name: MISSING }, false),
+        row!("Links/Sync", SyncLinkRequest { name: MISSING }, false),
+        row!("Links/Retry", RetryLinkRequest { name: MISSING }, false),
+        row!("Links/Promote", PromoteLinkRequest { name: MISSING }, false),
+        row!("Links/ListSourceAcls", LinkName { name: MISSING }, false),
+        row!("Links/CloseTopics", CloseTopicsRequest { name: MISSING }, false),
+        row!("Links/CheckHandovers", LinkName { name: MISSING }, false),
+        row!("Links/ResumeTopics", ResumeTopicsRequest { name: MISSING }, false),
+    ]
+}
+
 fn rows(actor: &Actor) -> impl Iterator<Item = Row> {
     [
         rows_of_topics,
         rows_of_groups,
         rows_of_transactions,
         rows_of_the_cluster,
+        rows_of_links,
     ]
     .into_iter()
     .flat_map(|part| part(actor))

@@ -11,6 +11,7 @@ mod deletion;
 mod health;
 mod lag;
 mod moves;
+mod protection;
 mod refusals;
 mod setup;
 mod twins;

@@ -16,7 +16,7 @@ use quorate_macros::boxed;
 use quorate_net::SharedPermit;
 use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_replication::{ReadView, Readable};
-use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
+use quorate_types::{Isolation, LeaderEpoch, LinkName, Offset, TopicPartition};
 use tokio::time::{Instant, timeout_at};
 
 use super::Broker;
@@ -227,6 +227,22 @@ impl FetchSet {
     /// The position of a partition's next read; `None` if the partition is not in the set.
     pub fn position(&self, id: &TopicPartition) -> Option<FetchPosition> {
         self.partitions.get(id).map(|reader| reader.position)
+    }
+
+    /// Notes that another cluster's link fetches the set from its current positions. Visits every partition.
+    pub fn note_standby(&self, link: &LinkName) {
+        let now = self.broker.inner.clock.now();
+        for reader in self.partitions.values() {
+            let Some(hosted) = &reader.hosted else {
+                continue;
+            };
+            let state = hosted.state();
+            let offset = reader.position.offset;
+            if state.leading.is_some() && (state.log_start..=state.log_end).contains(&offset) {
+                let mut standbys = hosted.standbys.lock();
+                standbys.note_fetch(link, offset, state.high_watermark, now);
+            }
+        }
     }
 
     /// Sets the offset at which the next read of a partition begins.

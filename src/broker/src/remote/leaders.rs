@@ -290,7 +290,10 @@ impl LeaderHost<'_> {
             schedule.watch.changes.take();
             schedule.settings_changed.mark_unchanged();
             let view = self.leader.hosted.state();
-            let task = self.leader.hosted.remote_progress.lock().task;
+            let (task, requested_end) = {
+                let progress = self.leader.hosted.remote_progress.lock();
+                (progress.task, progress.requested_end)
+            };
             if view.remote_leader_epoch() != Some(self.leader.epoch) || task != self.leader.task {
                 return None;
             }
@@ -314,6 +317,7 @@ impl LeaderHost<'_> {
                     holds_deletions: image.holds_deletions(),
                     writers: image.store().ownership.writers.clone(),
                     space_need: self.shared.space_need(&image, &partition),
+                    requested_end,
                     now,
                     time: parts.contact.cluster_time(now),
                 });

@@ -37,6 +37,8 @@ pub(crate) struct RemoteProgress {
     /// See [`Uploader::oldest_wait`](quorate_replication::Uploader::oldest_wait).
     pub(crate) oldest_wait: Option<UploadWait>,
     pub(crate) upload_error: Option<String>,
+    /// See [`RemoteState::requested_end`](quorate_replication::RemoteState::requested_end).
+    pub(crate) requested_end: Offset,
     /// A remote end, and the bytes by which the index of the local log overstates the size from there on.
     pub(crate) size_surplus: Option<(Offset, u64)>,
     /// The timestamp of the first batch in the oldest object, and the time from which retention measures that object's age.

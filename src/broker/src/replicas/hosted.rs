@@ -14,6 +14,7 @@ use quorate_types::{Isolation, LeaderEpoch, Offset, PartitionId, TopicId, TopicP
 use crate::Disk;
 use crate::fetch::changes::Changes;
 use crate::remote::status::RemoteProgress;
+use crate::replicas::standbys::Standbys;
 
 /// The public view of a hosted partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +68,7 @@ pub(crate) struct HostedReplica {
     /// The log's leader epochs, and the offset ranges whose records were lost.
     pub(crate) history: RwLock<ReadHistory>,
     pub(crate) remote_progress: Mutex<RemoteProgress>,
+    pub(crate) standbys: Mutex<Standbys>,
     /// Whether a consumer has read from this replica as a follower since the replica loop last checked.
     has_follower_reads: AtomicBool,
     /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
@@ -286,6 +288,7 @@ impl HostedReplicas {
             watchers: Mutex::default(),
             history: RwLock::default(),
             remote_progress: Mutex::default(),
+            standbys: Mutex::default(),
             has_follower_reads: AtomicBool::new(false),
             damage_reported: AtomicBool::new(false),
             is_repairing: AtomicBool::new(false),

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use quorate_log::FlushDone;
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
-use quorate_record::ProducerState;
+use quorate_record::{MirrorRange, ProducerState};
 use quorate_replication::{
     DiskJobDone, Event, LeaderLink, LeaderMessage, ProduceError, Produced, ProposalId,
     ProposalResult, StreamId, ToFollower, ToLeader,
 };
-use quorate_types::{BrokerEpoch, Lanes, LoopCount, NodeId, TopicPartition};
+use quorate_types::{BrokerEpoch, Lanes, LeaderEpoch, LoopCount, NodeId, TopicPartition};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Disk;
@@ -47,6 +47,16 @@ pub(crate) enum Inspection {
     Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
 }
 
+/// A request to append a range to a mirror.
+pub(crate) struct CopyCall {
+    pub(crate) partition: TopicPartition,
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) range: MirrorRange,
+    pub(crate) reply_tx: oneshot::Sender<Result<Produced, ProduceError>>,
+    /// The range's share of the memory for produce requests.
+    pub(crate) permit: SharedPermit,
+}
+
 /// A message to a replica loop.
 pub(crate) enum Mail {
     Image(Arc<MetadataImage>),
@@ -61,6 +71,8 @@ pub(crate) enum Mail {
         /// When it was put into the mailbox, by the broker's clock.
         sent: std::time::Duration,
     },
+    /// Records that a link has fetched (LK-6). The request is boxed, because it would otherwise make all mail larger.
+    Copy(Box<CopyCall>),
     FollowerStreamOpened {
         stream: StreamId,
         outgoing: FollowerQueue,
@@ -113,6 +125,7 @@ impl Mail {
     fn bytes(&self) -> usize {
         match self {
             Self::Produce { call, .. } => call.batch.size(),
+            Self::Copy(call) => call.range.size(),
             Self::FromLeader {
                 message: ToFollower::Replica(LeaderMessage::Batches(batches)),
                 ..

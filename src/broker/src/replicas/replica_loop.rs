@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use metrics::counter;
 use quorate_replication::{
-    Event, HostOptions, Input, LeaderMessage, Produce, ProduceError, RecoveredLog, ReplicaHost,
-    RequestId, Shell, ToFollower,
+    CopyRange, Event, HostOptions, Input, LeaderMessage, Produce, ProduceError, RecoveredLog,
+    ReplicaHost, RequestId, Shell, ToFollower,
 };
 use quorate_types::{Lanes, TopicPartition};
 use tokio::runtime::Handle;
@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use crate::Disk;
 use crate::calls::ProduceCall;
 use crate::replicas::hosted::HostedReplica;
-use crate::replicas::mailbox::{Inbox, Inspection, Mail};
+use crate::replicas::mailbox::{CopyCall, Inbox, Inspection, Mail};
 use crate::replicas::shell::{BrokerShell, ReplicaLoopParts, SharedFlusher, UnansweredProduce};
 
 /// How late the timer may fire, so that it need not be reset in every turn.
@@ -148,6 +148,7 @@ impl ReplicaLoop {
                 };
                 self.on_produce(call, deadline, unanswered);
             }
+            Mail::Copy(call) => self.on_copy(*call),
             Mail::FollowerStreamOpened { stream, outgoing } => {
                 self.shell.followers.insert(stream, outgoing);
                 self.handle(Input::FollowerStreamOpened(stream));
@@ -229,6 +230,26 @@ impl ReplicaLoop {
             size_limit: call.size_limit,
         };
         self.handle(Input::Event(call.partition, Event::Produce(produce)));
+    }
+
+    fn on_copy(&mut self, call: CopyCall) {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let unanswered = UnansweredProduce {
+            reply_tx: call.reply_tx,
+            bytes: call.range.size(),
+            records: u32::try_from(call.range.record_count()).unwrap_or(u32::MAX),
+            started: self.shell.now(),
+            _permit: call.permit,
+        };
+        self.shell.unanswered.insert(id, unanswered);
+
+        let copy = CopyRange {
+            id,
+            leader_epoch: call.leader_epoch,
+            range: call.range,
+        };
+        self.handle(Input::Event(call.partition, Event::Copy(copy)));
     }
 
     fn on_event(&mut self, partition: TopicPartition, event: Event) {

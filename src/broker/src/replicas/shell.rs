@@ -293,8 +293,10 @@ impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
     fn before_step(&mut self, hosted: &Arc<HostedReplica>, event: Option<&Event>, now: Duration) {
         self.progress.record_at(now);
         // Counted here and not on arrival, when the replica may be absent.
-        if let Some(Event::Produce(produce)) = event {
-            hosted.count_written(produce.batch.size());
+        match event {
+            Some(Event::Produce(produce)) => hosted.count_written(produce.batch.size()),
+            Some(Event::Copy(copy)) => hosted.count_written(copy.range.size()),
+            _ => {}
         }
     }
 }

@@ -212,6 +212,27 @@ impl Cluster for FakeCluster {
         unimplemented()
     }
 
+    async fn describe_protection(
+        &self,
+        _: Request<v1::DescribeProtectionRequest>,
+    ) -> Result<Response<v1::Protection>, Status> {
+        unimplemented()
+    }
+
+    async fn upload_records(
+        &self,
+        _: Request<v1::UploadRecordsRequest>,
+    ) -> Result<Response<v1::Protection>, Status> {
+        unimplemented()
+    }
+
+    async fn upload_metadata(
+        &self,
+        _: Request<v1::UploadMetadataRequest>,
+    ) -> Result<Response<v1::UploadMetadataResponse>, Status> {
+        unimplemented()
+    }
+
     type WatchEventsStream = Answers<v1::ClusterEvent>;
 
     async fn watch_events(

@@ -24,6 +24,7 @@ pub(crate) fn subject_link(subject: &Subject) -> Option<String> {
         Subject::Node(node) => Some(format!("/nodes/{node}")),
         Subject::Topic(topic) => Some(format!("/topics/{}", segment(topic.as_str()))),
         Subject::Group(group) => Some(format!("/groups/{}", segment(group.as_str()))),
+        Subject::Link(link) => Some(format!("/links/{link}")),
     }
 }
 
@@ -32,6 +33,7 @@ pub(crate) fn truncate_name(text: &str, subject: &Subject) -> String {
     let name = match subject {
         Subject::Topic(topic) => topic.as_str(),
         Subject::Group(group) => group.as_str(),
+        Subject::Link(link) => link.as_str(),
         Subject::Cluster | Subject::Node(_) => return text.to_owned(),
     };
     match name.char_indices().nth(MAX_NAME) {

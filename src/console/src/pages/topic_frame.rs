@@ -6,6 +6,7 @@ use quorate_metadata::Topic;
 use quorate_types::words::counted;
 use quorate_types::{PartitionId, TopicPartition};
 
+use super::links::read_only_mirror;
 use super::topics::partitions_state;
 use crate::address::segment;
 use crate::console::Console;
@@ -28,15 +29,20 @@ pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
     let replicas = first.map_or(0, |partition| partition.replication_factor());
     let counts = console.insight().counts(&image).topic(topic.id);
     let path = format!("/topics/{}", segment(topic.name.as_str()));
+    let mirror = read_only_mirror(&image, topic);
 
     let subtitle = html! {
         (counted(topic.partitions.into(), "partition", "partitions")) " with "
         (counted(replicas as u64, "replica", "replicas")) " each. " (partitions_state(&counts))
+        @if let Some(mirror) = mirror {
+            " · read-only mirror of link "
+            @if console.shows_cluster() { a href={ "/links/" (mirror.link) } { u { (mirror.link) } } } @else { (mirror.link) }
+        }
     };
     let actions = html! {
-        a.btn href={ (path) "/produce" } { "Produce a record" }
+        @if mirror.is_none() { a.btn href={ (path) "/produce" } { "Produce a record" } }
         @if console.shows_cluster() {
-            a.btn href={ (path) "/partitions" } { "Add partitions" }
+            @if mirror.is_none() { a.btn href={ (path) "/partitions" } { "Add partitions" } }
             a.btn href={ (path) "/records" } { "Delete records" }
             a.btn href={ (path) "/delete" } { "Delete" }
         }

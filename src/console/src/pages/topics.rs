@@ -7,6 +7,7 @@ use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{PartitionId, TopicName, TopicPartition};
 
+use super::links::read_only_mirror;
 use crate::address::{PageUrl, segment};
 use crate::chart::spark;
 use crate::console::Console;
@@ -21,10 +22,11 @@ const MAX_RESULTS: usize = 20;
 const MAX_WITH_LINKS: usize = 3;
 
 /// The pages that can be found by name.
-const PAGES: [(&str, &str); 6] = [
+const PAGES: [(&str, &str); 7] = [
     ("Create a topic", "/create-topic"),
     ("Topics", "/topics"),
     ("Groups", "/groups"),
+    ("Links", "/links"),
     ("Nodes", "/nodes"),
     ("Events", "/events"),
     ("Failover", "/failover"),
@@ -71,6 +73,8 @@ pub(crate) struct TopicRow {
     partitions: u32,
     replicas: usize,
     counts: PartitionCounts,
+    /// Whether the topic is a mirror that clients cannot write to.
+    is_mirror: bool,
 }
 
 fn row(
@@ -89,6 +93,7 @@ fn row(
         lag: last(Quantity::TopicLag(topic.name.clone())),
         size: last(Quantity::TopicSize(topic.name.clone())),
         counts,
+        is_mirror: read_only_mirror(image, topic).is_some(),
     }
 }
 
@@ -190,7 +195,10 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
                 }
             } }
             tbody { @for row in rows { tr {
-                td { a href={ "/topics/" (segment(row.name.as_str())) } { (row.name) } }
+                td {
+                    a href={ "/topics/" (segment(row.name.as_str())) } { (row.name) }
+                    @if row.is_mirror { " " span.q { "(mirror)" } }
+                }
                 td { (partitions_state(&row.counts)) }
                 td.n { (with_commas(row.partitions.into())) }
                 @match columns {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, WriterId};
-use quorate_quorum::Backup;
-use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::{ClusterId, Timestamp};
+use quorate_quorum::{Backup, QuorumHandle};
+use quorate_store::{ObjectStore, Store, StoreError, check_claim};
+use quorate_types::{ClusterId, ErrorCode, RequestError, Timestamp};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -98,28 +99,60 @@ async fn back_up_if_due(
     }
 
     let started_at = Instant::now();
-    let source = Arc::clone(&image);
-    let encoding = spawn_blocking(move || Backup::encode(&source, Timestamp::now()));
-    let file = encoding
-        .await
-        .map_err(|error| DutyError::Other(error.to_string()))?;
-
-    // A backup has the users' password hashes, so it must not end up in an empty mount point.
-    context.store.check_marker().await?;
-    context
-        .check_claim(Backup::folder(context.cluster_id))
-        .await?;
-    let index = image.applied().index;
-    let writers = image.store().ownership.writers.clone();
-    let path = Backup::path(context.cluster_id, writers.current(), index);
-    context.store.put(&path, vec![file.into()]).await?;
-    debug!(%index, "backed up the metadata to the object store");
+    write(context.quorum, context.store, context.cluster_id, &image).await?;
     *last = Some(WrittenBackup {
         image,
         started_at,
         is_pruned: false,
     });
     Ok(())
+}
+
+/// Writes a backup of `image`, and returns its path.
+async fn write(
+    quorum: &QuorumHandle,
+    store: &Store,
+    cluster_id: ClusterId,
+    image: &Arc<MetadataImage>,
+) -> Result<String, DutyError> {
+    let source = Arc::clone(image);
+    let encoding = spawn_blocking(move || Backup::encode(&source, Timestamp::now()));
+    let file = encoding
+        .await
+        .map_err(|error| DutyError::Other(error.to_string()))?;
+
+    // A backup has the users' password hashes, so it must not end up in an empty mount point.
+    store.check_marker().await?;
+    check_claim(store, &Backup::folder(cluster_id), || quorum.image()).await?;
+    let index = image.applied().index;
+    let writer = image.store().ownership.writers.current();
+    let path = Backup::path(cluster_id, writer, index);
+    store.put(&path, vec![file.into()]).await?;
+    debug!(%index, "backed up the metadata to the object store");
+    Ok(path)
+}
+
+/// Writes a backup of this node's image on an operator's request, and returns its path (TS-33). The node need not be the
+/// active controller, which deletes the backup like one of its own once there are newer ones.
+///
+/// # Errors
+/// `KAFKA_STORAGE_ERROR` if the node may not write to the store, or if the store fails.
+#[boxed]
+pub async fn back_up_to_store(
+    quorum: &QuorumHandle,
+    store: Option<&Store>,
+) -> Result<String, RequestError> {
+    let image = quorum.image();
+    let node = quorum.node();
+    let result = match (store, image.cluster_id()) {
+        (Some(store), Some(cluster_id)) if image.may_write_to_store(node) => {
+            write(quorum, store, cluster_id, &image).await
+        }
+        _ => Err(DutyError::Other(format!(
+            "node {node} cannot use the object store; `quorate cluster status` shows why"
+        ))),
+    };
+    result.map_err(|error| RequestError::new(ErrorCode::KafkaStorageError, error.to_string()))
 }
 
 /// Deletes all but the newest backups of the writers for which `is_own` holds.

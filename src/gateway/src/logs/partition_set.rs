@@ -10,7 +10,7 @@ use quorate_broker::{
 };
 use quorate_macros::boxed;
 use quorate_net::SharedPermit;
-use quorate_types::{RequestError, TopicPartition};
+use quorate_types::{LinkName, RequestError, TopicPartition};
 
 use crate::caller::Logs;
 use crate::calls::PartitionMetadata;
@@ -87,6 +87,10 @@ impl<'a> Logs<'a> {
     ) -> FetchResults {
         let PartitionSet { set, reader } = partitions;
         set.charge_to(self.caller.tenant());
+        if let Some(link) = LinkName::from_client_id(&self.caller.login().client_id) {
+            set.note_standby(&link);
+        }
+
         let work_queue = self.gateway.record_work();
         let mut fetched = reader.read(set, limits, format, work_queue).await;
 

@@ -279,6 +279,14 @@ impl Gateway {
                 let message = "`max.message.bytes` has just changed; send the batch again";
                 return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
             }
+
+            // The leader may not have seen the topic's promotion yet (LK-7).
+            let mirror = image.links().mirror(partition.id.topic_id);
+            if let ProduceError::Mirror(link) = &error
+                && mirror.is_none_or(|mirror| mirror.state.is_promoted())
+            {
+                return Err(produce_error(&ProduceError::Handover(link.clone())));
+            }
         }
 
         let error = match error {

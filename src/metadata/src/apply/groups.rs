@@ -122,6 +122,7 @@ impl PendingImage<'_> {
         claim: Option<&GroupClaim>,
     ) -> Result<(), ErrorCode> {
         group.last_used_index = self.at.index;
+        group.copied_by = None;
         if let Some(claim) = claim {
             group.tenant = owner_after_use(&group.tenant, &claim.tenant);
         }
@@ -169,7 +170,7 @@ impl PendingImage<'_> {
 
     /// Creates a group whose epochs begin above those of all deleted groups. If a member rejoins under its old ID, its
     /// delayed commits to a deleted group with the same name are therefore refused.
-    pub(super) fn new_group(&self) -> Group {
+    pub(crate) fn new_group(&self) -> Group {
         Group {
             created_index: self.at.index,
             epoch: self.image.highest_deleted_epoch,
@@ -642,7 +643,7 @@ impl MetadataImage {
 ///
 /// # Errors
 /// `INVALID_REQUEST` if the group has run out of epochs. It can then only be deleted.
-pub(super) fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
+pub(crate) fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
     let next = group.epoch.checked_next();
     group.epoch = next.ok_or(ErrorCode::InvalidRequest)?;
     Ok(())

@@ -170,6 +170,7 @@ impl MetadataImage {
         pending.replace_transactional_producers();
         pending.fence_all_brokers();
         pending.recover_remote_logs();
+        pending.recover_mirrors();
         pending.recover_partitions(&recovery.lost, jumps);
         for node in &recovery.lost {
             pending.mark_broker(*node, BrokerMark::Leaving);

@@ -26,7 +26,7 @@ use crate::image::topic::Topic;
 use crate::limits::ledger::owner_after_use;
 
 /// The maximum number of partitions of one topic.
-const MAX_TOPIC_PARTITIONS: u32 = 10_000;
+pub const MAX_TOPIC_PARTITIONS: u32 = 10_000;
 /// The maximum number of producer IDs in one block.
 const MAX_PRODUCER_ID_BLOCK: u32 = 10_000;
 
@@ -401,6 +401,7 @@ impl PendingImage<'_> {
             self.image.history.remove_partition(&id);
         }
 
+        self.image.links.remove_topic(&topic);
         self.await_deleted_topic(&topic);
         self.remove_topic_from_groups(topic_id);
 

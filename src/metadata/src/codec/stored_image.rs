@@ -33,6 +33,7 @@ use crate::image::transactions::StoredTransactions;
 use crate::limits::group_accounts::GroupAccounts;
 use crate::limits::ledger::is_privileged;
 use crate::limits::topic_accounts::TopicAccounts;
+use crate::links::state::StoredLinks;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -88,6 +89,8 @@ pub(crate) struct StoredImage {
     remote_logs: Vec<(TopicPartition, Arc<RemoteLog>)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     deleted_topics: Vec<(RaftIndex, StoredTopic, TopicRemains)>,
+    #[serde(default, skip_serializing_if = "StoredLinks::is_empty")]
+    links: StoredLinks,
 }
 
 fn is_unset(security: &Security) -> bool {
@@ -179,6 +182,7 @@ impl MetadataImage {
             transactions: (&self.transactions).into(),
             removed_directories: self.removed_directories.iter().copied().collect(),
             config: BTreeMap::clone(&self.config),
+            links: (&self.links).into(),
             store_marker: self.store.marker,
             store_access: self.store.access.clone().into_iter().collect(),
             store_ownership: self.store.ownership.clone(),
@@ -255,6 +259,7 @@ impl MetadataImage {
             topics,
             topic_defaults: Arc::new(topic_defaults),
             store,
+            links: stored.links.into(),
             partitions: stored.partitions.into_iter().collect(),
             origins: stored.origins.into_iter().collect(),
             next_producer_id: stored.next_producer_id,

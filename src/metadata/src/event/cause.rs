@@ -6,8 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_types::NodeId;
 use quorate_types::words::nodes;
+use quorate_types::{LinkName, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::image::moves::MoveReason;
@@ -43,6 +43,8 @@ pub(crate) enum Reason {
     Requested,
     /// The client with this name and address requested the change.
     RequestedBy(Arc<str>),
+    /// This link made the change, to follow its source.
+    Link(LinkName),
     /// The topic was created.
     Created,
     /// The node registered for the first time.
@@ -147,6 +149,7 @@ impl Cause {
             Reason::Requested
             | Reason::RequestedBy(_)
             | Reason::Created
+            | Reason::Link(_)
             | Reason::FirstStart
             | Reason::Ready
             | Reason::ConfigChanged
@@ -189,6 +192,7 @@ impl fmt::Display for Cause {
         match &*self.0 {
             Reason::Requested => f.write_str("on request"),
             Reason::RequestedBy(client) => write!(f, "requested by {client}"),
+            Reason::Link(link) => write!(f, "by link {link}"),
             Reason::Created => f.write_str("the topic was created"),
             Reason::FirstStart => f.write_str("the node started for the first time"),
             Reason::Restart {

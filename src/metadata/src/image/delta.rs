@@ -11,7 +11,7 @@ use crate::image::MetadataImage;
 pub struct Delta {
     /// Brokers that are new, have changed or were removed.
     pub brokers: Vec<NodeId>,
-    /// Partitions that are new, or whose registration, settings or remote log have changed. Sorted.
+    /// Partitions that are new, or whose registration, settings, remote log or state as a mirror have changed. Sorted.
     pub partitions: Vec<TopicPartition>,
     /// Partitions that were deleted.
     pub deleted: Vec<TopicPartition>,
@@ -51,6 +51,22 @@ impl Delta {
         for item in old.store.logs.diff(&new.store.logs) {
             if let DiffItem::Update { new: (id, _), .. } = item {
                 delta.partitions.push(*id);
+            }
+        }
+
+        for item in old.links.mirrors.diff(&new.links.mirrors) {
+            let (DiffItem::Add(id, _)
+            | DiffItem::Remove(id, _)
+            | DiffItem::Update { new: (id, _), .. }) = item;
+            if let Some(topic) = new.topic(*id) {
+                delta.partitions.extend(topic.partition_ids());
+            }
+        }
+        for item in old.links.partitions.diff(&new.links.partitions) {
+            if let DiffItem::Update { old, new } = item
+                && old.1.handover != new.1.handover
+            {
+                delta.partitions.push(*new.0);
             }
         }
 

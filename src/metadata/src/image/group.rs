@@ -13,8 +13,8 @@ use imbl::{OrdMap, OrdSet};
 use quorate_auth::Tenant;
 use quorate_types::{
     Assignor, Bug, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard,
-    InstanceId, LeaderEpoch, MemberId, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
-    TopicPartition, is_injected,
+    InstanceId, LeaderEpoch, LinkName, MemberId, NodeId, Offset, RaftIndex, Timestamp, TopicId,
+    TopicName, TopicPartition, is_injected,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -269,6 +269,8 @@ pub struct Group {
     /// The topics of a queue that do not exist. It starts at their beginning when they are created, even if it has no
     /// workers then (Q15).
     pub(crate) awaited_topics: OrdSet<TopicName>,
+    /// The link that writes the group's offsets. The first use by a client of this cluster clears it (LK-13).
+    pub copied_by: Option<LinkName>,
     /// The members.
     pub members: GroupMembers,
 }
@@ -559,6 +561,8 @@ pub(crate) struct StoredGroup {
     has_had_members: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     awaited_topics: Vec<TopicName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    copied_by: Option<LinkName>,
     members: Vec<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     classic: Option<StoredClassicMembers>,
@@ -609,6 +613,7 @@ impl StoredGroup {
             is_queue: group.is_queue,
             has_had_members: group.has_had_members,
             awaited_topics: group.awaited_topics.iter().cloned().collect(),
+            copied_by: group.copied_by.clone(),
             members: members
                 .map(|(id, member)| StoredMember::new(id, member))
                 .collect(),
@@ -650,6 +655,7 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             is_queue: stored.is_queue,
             has_had_members: stored.has_had_members,
             awaited_topics: stored.awaited_topics.into_iter().collect(),
+            copied_by: stored.copied_by,
             members: match stored.classic {
                 Some(classic) => GroupMembers::Classic(classic.into()),
                 None => GroupMembers::Consumer(members),

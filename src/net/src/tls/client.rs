@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
+use quorate_auth::Secret;
 use rustls::ClientConfig;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -27,10 +28,25 @@ pub struct ClientFolder {
     loaded: Arc<Mutex<LoadedFolder>>,
 }
 
+/// The password or the token in a client's credentials directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientLogin {
+    /// The content of the file `login`.
+    Password {
+        /// The text before the first colon.
+        user: String,
+        /// The text after it.
+        password: Secret,
+    },
+    /// The content of the file `token`.
+    Token(Secret),
+}
+
 struct LoadedFolder {
     files: Files,
     checked: Instant,
     config: Arc<ClientConfig>,
+    login: Option<ClientLogin>,
     authorization: Option<AsciiMetadataValue>,
 }
 
@@ -44,18 +60,24 @@ impl LoadedFolder {
                 .get(name)
                 .map(|bytes| String::from_utf8_lossy(bytes.trim_ascii()))
         };
-        let header = match (line(LOGIN_FILE), line(TOKEN_FILE)) {
-            (Some(login), _) if login.contains(':') => {
-                Some(format!("Basic {}", STANDARD.encode(&*login)))
+        let (login, header) = match (line(LOGIN_FILE), line(TOKEN_FILE)) {
+            (Some(line), _) => {
+                let why = "it must contain a single line of the form USER:PASSWORD";
+                let parts = line.split_once(':');
+                let (user, password) = parts.ok_or_else(|| files.error(LOGIN_FILE, why))?;
+                let login = ClientLogin::Password {
+                    user: user.to_owned(),
+                    password: Secret::new(password),
+                };
+                Some((login, format!("Basic {}", STANDARD.encode(&*line))))
             }
-            (Some(_), _) => {
-                return Err(files.error(
-                    LOGIN_FILE,
-                    "it must contain a single line of the form USER:PASSWORD",
-                ));
+            (None, Some(token)) => {
+                let login = ClientLogin::Token(Secret::new(&*token));
+                Some((login, format!("Bearer {token}")))
             }
-            (None, token) => token.map(|token| format!("Bearer {token}")),
-        };
+            (None, None) => None,
+        }
+        .unzip();
 
         let mut authorization = header
             .map(AsciiMetadataValue::try_from)
@@ -68,6 +90,7 @@ impl LoadedFolder {
         Ok(Self {
             checked: Instant::now(),
             config: web_client(roots, identity, b"h2"),
+            login,
             authorization,
             files,
         })
@@ -110,6 +133,11 @@ impl ClientFolder {
 
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
         self.current(|loaded| Arc::clone(&loaded.config))
+    }
+
+    /// The password or the token, if the directory contains one.
+    pub fn login(&self) -> Option<ClientLogin> {
+        self.current(|loaded| loaded.login.clone())
     }
 
     /// The value of the `authorization` header, if the directory contains a password or a token.

@@ -53,7 +53,7 @@ fn count(findings: &[Finding]) -> FindingCounts {
     // The zeros let a query tell a healthy cluster from one that is not being scraped.
     let mut counts = FindingCounts::new();
     for severity in ["critical", "warning"] {
-        for subject in ["cluster", "node", "topic", "group"] {
+        for subject in ["cluster", "node", "topic", "group", "link"] {
             counts.insert((severity, subject), 0);
         }
     }
@@ -69,6 +69,7 @@ fn count(findings: &[Finding]) -> FindingCounts {
             Subject::Node(_) => "node",
             Subject::Topic(_) => "topic",
             Subject::Group(_) => "group",
+            Subject::Link(_) => "link",
         };
         *counts.entry((severity, subject)).or_default() += 1;
     }

@@ -6,8 +6,10 @@ mod backup;
 mod balance;
 pub(crate) mod events;
 mod incidents;
+mod protection;
 mod status;
 mod upgrade;
+mod upload;
 mod voters;
 
 use quorate_client::{Client, ClientError, Detail};
@@ -27,7 +29,15 @@ use crate::output::{self, Column};
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     let client = client(global)?;
     match command {
-        ClusterCommand::Status => status::run(global, &describe(&client).await?),
+        ClusterCommand::Status { protection } => {
+            let cluster = describe(&client).await?;
+            let protection = if protection {
+                Some(protection::describe(&client).await?)
+            } else {
+                None
+            };
+            status::run(global, &cluster, protection.as_ref())
+        }
         ClusterCommand::Brokers => print_brokers(global, &describe(&client).await?),
         ClusterCommand::Quorum => print_quorum(global, &describe(&client).await?),
         ClusterCommand::Voters { nodes } => voters::run(global, &client, &nodes).await,
@@ -38,6 +48,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
             yes,
         } => balance::set(global, &client, settings, unset, yes).await,
         ClusterCommand::Backup { file } => backup::run(global, &client, &file).await,
+        ClusterCommand::Upload { timeout } => upload::run(global, &client, timeout).await,
         ClusterCommand::Events { all: true, follow } => events::run(global, follow).await,
         ClusterCommand::Events { follow, .. } => incidents::run(global, &client, follow).await,
         ClusterCommand::Upgrade { action } => upgrade::run(global, &client, action).await,

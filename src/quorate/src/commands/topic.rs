@@ -398,6 +398,9 @@ fn remote_table(partitions: &[v1::PartitionDescription]) -> Option<String> {
 
 fn print_description(topic: &v1::TopicDescription, all: bool) -> Outcome {
     output::line(format!("topic {}, id {}", topic.name, hex(&topic.topic_id)))?;
+    if let Some(link) = &topic.mirror_of_link {
+        output::line(format!("read-only mirror of link {link}"))?;
+    }
     output::line(partition_table(&topic.partitions))?;
     output::line("")?;
     if let Some(table) = remote_table(&topic.partitions) {
@@ -440,6 +443,7 @@ fn as_json(topic: &v1::TopicDescription) -> Value {
         "name": topic.name,
         "topic_id": hex(&topic.topic_id),
         "partitions": partitions,
+        "mirror_of_link": topic.mirror_of_link,
         "config": topic.config,
         "settings": topic.settings.iter().map(|setting| {
             json!({

@@ -11,6 +11,7 @@ use crate::cli::Command;
 use crate::commands::broker::BrokerCommand;
 use crate::commands::cluster::args::ClusterCommand;
 use crate::commands::group::args::GroupCommand;
+use crate::commands::link::args::LinkCommand;
 use crate::commands::partition::args::PartitionCommand;
 use crate::commands::topic::args::TopicCommand;
 use crate::commands::transaction::TransactionCommand;
@@ -38,13 +39,16 @@ fn is_read_only(command: &Command) -> bool {
         | Command::Transaction(TransactionCommand::List) => true,
         Command::Cluster(action) => matches!(
             action,
-            ClusterCommand::Status
+            ClusterCommand::Status { .. }
                 | ClusterCommand::Brokers
                 | ClusterCommand::Quorum
                 | ClusterCommand::Balance
                 | ClusterCommand::Upgrade { action: None }
                 | ClusterCommand::Events { follow: false, .. }
         ),
+        Command::Link(action) => {
+            matches!(**action, LinkCommand::List | LinkCommand::Describe { .. })
+        }
         Command::Security(args) => args.action.is_none(),
         _ => false,
     }

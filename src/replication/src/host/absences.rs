@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_log::Dir;
 use quorate_types::TopicPartition;
 
-use crate::events::{Action, Event, ProduceError};
+use crate::events::{Action, CopyRange, Event, Produce, ProduceError};
 use crate::host::ReplicaHost;
 use crate::host::deferred_events::is_view;
 use crate::host::disk_jobs::{DiskJob, DiskJobDone};
@@ -77,9 +77,9 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 Some(older_view) if is_view(&event) => *older_view = event,
                 _ => queue.push(event),
             }
-        } else if let Event::Produce(produce) = event {
-            let response = (produce.id, Err(ProduceError::NotLeader));
-            self.responses.push(response);
+        } else if let Event::Produce(Produce { id, .. }) | Event::Copy(CopyRange { id, .. }) = event
+        {
+            self.responses.push((id, Err(ProduceError::NotLeader)));
         }
     }
 

@@ -70,6 +70,7 @@ pub(super) fn brings_records(event: &Event) -> bool {
     matches!(
         event,
         Event::Produce(_)
+            | Event::Copy(_)
             | Event::FromLeader {
                 message: LeaderMessage::Batches(_),
                 ..

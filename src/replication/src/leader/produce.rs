@@ -242,7 +242,16 @@ impl ReplicaLeader {
             self.check_min_isr()?;
         }
 
-        let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence)?;
+        // A batch that the log already has is acknowledged even if the topic has been closed since (LK-7).
+        let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence);
+        if !matches!(
+            sequence,
+            Ok(SequenceCheck::Duplicate { .. }) | Err(ProduceError::DuplicateSequence { .. })
+        ) {
+            self.check_writable(log, header)?;
+        }
+        let sequence = sequence?;
+
         // A duplicate passed the timestamp check when it was appended. It must succeed even if the clock has changed.
         if sequence == SequenceCheck::Append
             && let Some(time) = cx.cluster_time.latest()

@@ -4,4 +4,5 @@ mod catch_up;
 mod idempotence;
 mod isolation;
 mod joining;
+mod mirror;
 mod produce;

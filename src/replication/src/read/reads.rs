@@ -47,6 +47,9 @@ pub struct ReadView {
     pub records_end: Offset,
     /// Whether a read of the local log may encounter transaction markers.
     pub has_markers: bool,
+    /// Whether this replica leads a mirror, and another one that can be elected may still have uncommitted records of an
+    /// earlier leader (LK-9).
+    pub may_have_stale_replica: bool,
     /// The leader epoch of the last unclean election, and the last range of records that was reported as lost.
     pub unclean: Option<(LeaderEpoch, Option<DataLoss>)>,
 }
@@ -116,6 +119,7 @@ impl<D: Dir> Replica<D> {
                 end => end,
             },
             has_markers: log.producers().markers_end() > log.start().batch,
+            may_have_stale_replica: matches!(&self.role, Role::Leader(leader) if leader.mirror_may_have_stale_replica()),
             unclean: registration.and_then(|registration| {
                 Some((
                     registration.unclean_epoch?,

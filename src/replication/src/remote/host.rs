@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, LogReader, ReadError};
 use quorate_metadata::{AlterRemoteLog, MetadataImage, RemoteChange, RemoteLog, Writers};
-use quorate_types::{ClusterTime, LeaderEpoch, TopicPartition};
+use quorate_types::{ClusterTime, LeaderEpoch, Offset, TopicPartition};
 
 use crate::events::ProposalResult;
 use crate::read::reads::ReadView;
@@ -70,6 +70,8 @@ pub struct RemoteState {
     pub writers: Writers,
     /// Whether the replicas need disk space.
     pub space_need: SpaceNeed,
+    /// The records below this offset are uploaded without waiting, because an operator has asked for that (TS-33).
+    pub requested_end: Offset,
     /// Monotonic time.
     pub now: Duration,
     /// The cluster time (R15).

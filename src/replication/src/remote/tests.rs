@@ -466,6 +466,7 @@ impl LaggingHost {
             holds_deletions: false,
             writers: Writers::default().with_new(1),
             space_need: SpaceNeed::None,
+            requested_end: Offset::ZERO,
             now: Duration::ZERO,
             time: ClusterTime::exactly(Timestamp::from_millis(1_000_000)),
         }
@@ -635,5 +636,15 @@ fn a_few_records_are_uploaded_early_only_if_their_space_is_needed_urgently() {
     for (need, second) in [(SpaceNeed::Moderate, 600), (SpaceNeed::Urgent, 2)] {
         state.space_need = need;
         assert_eq!(host.first_plan(state.clone()).0, second, "{need:?}");
+    }
+}
+
+#[test]
+fn requested_records_are_uploaded_at_once() {
+    let host = LaggingHost::new([0, 0]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    for (requested_end, second) in [(0, 600), (1, 0)] {
+        state.requested_end = Offset::new(requested_end);
+        assert_eq!(host.first_plan(state.clone()).0, second);
     }
 }

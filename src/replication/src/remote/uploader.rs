@@ -351,6 +351,10 @@ fn noted_wait(state: &RemoteState) -> Option<Duration> {
 
 /// How long records that do not fill an object wait for more. `size` is theirs, in bytes.
 fn max_wait(state: &RemoteState, size: u64) -> Duration {
+    if first_waiting(state) < state.requested_end {
+        return Duration::ZERO;
+    }
+
     // Without a usable time, each new leader would start the wait over.
     let is_time_usable = match state.remote.waiting_since {
         Some(_) => noted_wait(state).is_some(),

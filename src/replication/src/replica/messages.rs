@@ -5,7 +5,7 @@ use quorate_log::Dir;
 use quorate_types::{Bug, ErrorCode, NodeId, is_injected};
 use tracing::error;
 
-use crate::events::{Action, Context, Produce, ProduceError, StreamId};
+use crate::events::{Action, Context, CopyRange, Produce, ProduceError, RequestId, StreamId};
 use crate::follower::MessageOutcome;
 use crate::leader::produce::AppendOutcome;
 use crate::messages::{FollowerMessage, LeaderMessage, Subscribe, SubscriptionError};
@@ -32,12 +32,35 @@ impl<D: Dir> Replica<D> {
             return;
         };
 
-        match leader.produce(cx, &mut self.log, &self.timing, produce, out) {
+        let outcome = leader.produce(cx, &mut self.log, &self.timing, produce, out);
+        self.finish_append(cx, id, outcome, out);
+    }
+
+    pub(crate) fn copy(&mut self, cx: &Context<'_>, copy: CopyRange, out: &mut Vec<Action<D>>) {
+        let id = copy.id;
+        let outcome = match &mut self.role {
+            Role::Leader(leader) => leader.copy(cx, &mut self.log, copy, out),
+            _ => AppendOutcome::Refused(ProduceError::NotLeader),
+        };
+        self.finish_append(cx, id, outcome, out);
+    }
+
+    /// Responds to a request that was not appended, and reacts to a full or failed disk.
+    fn finish_append(
+        &mut self,
+        cx: &Context<'_>,
+        id: RequestId,
+        outcome: AppendOutcome,
+        out: &mut Vec<Action<D>>,
+    ) {
+        match outcome {
             AppendOutcome::Accepted => {}
             AppendOutcome::Refused(error) => {
                 let is_own_disk_full =
                     matches!(error, ProduceError::DiskFull { node, .. } if node == self.me);
-                if is_own_disk_full && leader.others_have_disk_space() {
+                if is_own_disk_full
+                    && matches!(&self.role, Role::Leader(leader) if leader.others_have_disk_space())
+                {
                     self.resign_for_disk(cx.now, "the disk is full");
                 }
                 out.push(Action::Answer {

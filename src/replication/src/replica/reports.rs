@@ -175,6 +175,15 @@ impl<D: Dir> Replica<D> {
         }
     }
 
+    /// Reports where the log of a promoted or closed mirror ends, once that is certain (LK-14).
+    pub(crate) fn report_handover(&mut self, now: Duration) {
+        if let (None, Role::Leader(leader)) = (&self.quorum_report, &mut self.role)
+            && let Some(command) = leader.take_handover_report(self.id, &self.log)
+        {
+            self.set_report(now, command);
+        }
+    }
+
     /// Reports this replica's log if an election by report is waiting for it (OPS-34). The partition stays offline
     /// until then, so the report is repeated until the image shows it, even if the quorum has refused it.
     pub(crate) fn report_log_if_awaited(&mut self, now: Duration) {
@@ -225,6 +234,8 @@ impl<D: Dir> Replica<D> {
             Command::ReportDataLoss(loss) => Some(loss.unclean_epoch) < registration.unclean_epoch,
             Command::ResignLeadership { leader_epoch, .. }
             | Command::BeginCopy { leader_epoch, .. } => *leader_epoch < registration.leader_epoch,
+            // A handover, which a leader of an earlier epoch has reported.
+            Command::AlterLinks(_) => true,
             _ => false,
         });
     }

@@ -55,6 +55,11 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
         name: topic.name.to_string(),
         topic_id: topic.id.as_bytes().to_vec().into(),
         partitions: partitions.collect(),
+        mirror_of_link: image
+            .links()
+            .mirror(topic.id)
+            .filter(|mirror| !mirror.state.is_promoted())
+            .map(|mirror| mirror.link.to_string()),
         config: topic
             .config
             .iter()
@@ -301,7 +306,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
 /// Splits the subject of a finding or incident into its node, topic and group fields.
 fn subject(subject: &Subject) -> (Option<u32>, Option<String>, Option<String>) {
     match subject {
-        Subject::Cluster => (None, None, None),
+        Subject::Cluster | Subject::Link(_) => (None, None, None),
         Subject::Node(node) => (Some(node.get()), None, None),
         Subject::Topic(topic) => (None, Some(topic.to_string()), None),
         Subject::Group(group) => (None, None, Some(group.to_string())),
@@ -319,6 +324,10 @@ pub(crate) fn finding(finding: Finding) -> v1::Finding {
         node_id,
         topic,
         group,
+        link: match finding.subject {
+            Subject::Link(link) => Some(link.into()),
+            _ => None,
+        },
     }
 }
 

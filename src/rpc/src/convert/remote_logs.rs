@@ -7,7 +7,7 @@ use quorate_insight::UploadBacklog;
 use quorate_proto::v1;
 use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
 
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

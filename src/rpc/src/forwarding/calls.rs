@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_auth::Login;
 use quorate_broker::{
@@ -48,6 +49,7 @@ const APPEND_DEAD_LETTERS: &str = "/quorate.internal.v1.Queues/AppendDeadLetters
 const DESCRIBE_QUEUE: &str = "/quorate.internal.v1.Queues/Describe";
 const RESERVE_WORKERS: &str = "/quorate.internal.v1.Queues/ReserveWorkers";
 const WAIT_FOR_RECORDS: &str = "/quorate.internal.v1.Queues/WaitForRecords";
+const CALL_LINK: &str = "/quorate.internal.v1.LinkPeers/Call";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
 fn saturating_u32(number: usize) -> u32 {
@@ -383,6 +385,19 @@ impl Forward for Peers {
             .call(to, WAIT_FOR_RECORDS, message, timeout, &Login::node())
             .await?;
         Ok(response.has_records)
+    }
+
+    async fn call_link(
+        &self,
+        to: &Endpoint,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, ForwardError> {
+        let message = internal::LinkMessage { json: request };
+        let response: internal::LinkMessage = self
+            .call(to, CALL_LINK, message, timeout, &Login::node())
+            .await?;
+        Ok(response.json)
     }
 
     async fn describe_quorum(

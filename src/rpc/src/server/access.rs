@@ -76,7 +76,9 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Admin/ListDeletedTopics"
         | "Cluster/ReadHistory"
         | "Cluster/ListIncidents"
+        | "Cluster/DescribeProtection"
         | "Cluster/WatchEvents"
+        | "Links/Describe"
         | "Replicas/ListMoves"
         | "Replicas/DescribeBalance"
         | "Replicas/DescribeLoad"
@@ -85,11 +87,25 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         "Cluster/SetFeature"
         | "Cluster/SetVoters"
         | "Cluster/Backup"
+        | "Cluster/UploadRecords"
+        | "Cluster/UploadMetadata"
         | "Admin/RestoreTopic"
         | "Replicas/RecoverPartition"
         | "Replicas/Reassign"
         | "Replicas/SetReplicationFactor"
         | "Replicas/MarkBroker" => Cluster(Operation::Alter),
+        // The gateway then requires a super user (LK-3).
+        "Links/CheckSource"
+        | "Links/Create"
+        | "Links/Alter"
+        | "Links/Delete"
+        | "Links/Sync"
+        | "Links/Retry"
+        | "Links/Promote"
+        | "Links/ListSourceAcls"
+        | "Links/CloseTopics"
+        | "Links/CheckHandovers"
+        | "Links/ResumeTopics" => Cluster(Operation::Alter),
         _ => return None,
     })
 }

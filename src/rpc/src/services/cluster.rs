@@ -28,6 +28,7 @@ use crate::convert::status::{into_status, to_status};
 use crate::forwarding::peers::NETWORK_TIMEOUT;
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
+use crate::services::protection::{DESCRIBE_PROTECTION, UPLOAD_RECORDS};
 
 const LOG_LEVEL: &str = "/quorate.v1.Cluster/LogLevel";
 const SET_VOTERS: &str = "/quorate.v1.Cluster/SetVoters";
@@ -360,6 +361,42 @@ impl Cluster for GrpcServices {
         let caller = caller_of(&request)?;
         let image = metadata_for_backup(&caller).await.map_err(into_status)?;
         Ok(Response::new(Box::pin(self.stream_backup(image))))
+    }
+
+    async fn describe_protection(
+        &self,
+        request: Request<v1::DescribeProtectionRequest>,
+    ) -> Result<Response<v1::Protection>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self
+            .collect_protection(&caller, DESCRIBE_PROTECTION, request.into_inner())
+            .await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn upload_records(
+        &self,
+        request: Request<v1::UploadRecordsRequest>,
+    ) -> Result<Response<v1::Protection>, Status> {
+        let caller = caller_of(&request)?;
+        let result = caller.replicas().upload_own_records().await;
+        result.map_err(into_status)?;
+
+        let result = self
+            .collect_protection(&caller, UPLOAD_RECORDS, request.into_inner())
+            .await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn upload_metadata(
+        &self,
+        request: Request<v1::UploadMetadataRequest>,
+    ) -> Result<Response<v1::UploadMetadataResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let _turn = self.backup_turn().lock().await;
+        let path = caller.replicas().upload_metadata().await;
+        let path = path.map_err(into_status)?;
+        Ok(Response::new(v1::UploadMetadataResponse { path }))
     }
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::ClusterEvent, Status>> + Send>>;

@@ -1,6 +1,7 @@
 //! The script of the golden log (`codec/tests/golden.rs`). In it, a small cluster applies and refuses
 //! every command. As on a real node, the proposals depend on the image.
 
+mod links;
 mod moves;
 mod remote_logs;
 mod reports;
@@ -185,6 +186,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     queue(&mut life);
     remote_logs::remote_logs(&mut life);
     topic_defaults::topic_defaults(&mut life);
+    links::links(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {

@@ -1,9 +1,10 @@
 //! The flags of `quorate cluster`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, parse_duration};
 
 use crate::parse::setting_pair;
 
@@ -11,11 +12,17 @@ use crate::parse::setting_pair;
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Show the cluster's health
-    #[command(after_help = "Example:\n  \
-        quorate cluster status\n\n\
+    #[command(after_help = "Examples:\n  \
+        quorate cluster status\n  \
+        quorate cluster status --protection\n\n\
         The exit code is 1 if a partition is offline or rejects writes, if the metadata quorum \
         has no leader, or if the nodes belong to two different clusters.")]
-    Status,
+    Status {
+        /// Also list which topics have a standby or a copy in the object store, and which have
+        /// neither
+        #[arg(long)]
+        protection: bool,
+    },
     /// List the nodes with their state, addresses, and numbers of leaders and replicas
     #[command(after_help = "Example:\n  quorate cluster brokers --output json")]
     Brokers,
@@ -67,6 +74,17 @@ pub enum ClusterCommand {
     Backup {
         /// File to write; an existing one is replaced once the new backup is complete
         file: PathBuf,
+    },
+    /// Upload all waiting records and the metadata to the object store, before a planned shutdown
+    #[command(after_help = "Example:\n  \
+        quorate cluster upload\n\n\
+        Stop the producers first. The command waits until the store has the records that existed \
+        when it began, and lists the topics that have no remote storage. The exit code is 1 if \
+        the store still lacks the metadata or any of those records.")]
+    Upload {
+        /// Give up after this long without progress
+        #[arg(long, value_parser = parse_duration, default_value = "1m", value_name = "TIME")]
+        timeout: Duration,
     },
     /// Show recent cluster events, with one line for all events that share a cause
     #[command(after_help = "Example (watch a failover):\n  \

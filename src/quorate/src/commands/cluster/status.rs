@@ -6,6 +6,7 @@ use quorate_proto::v1;
 use quorate_types::{ByteSize, Timestamp};
 use serde_json::{Value, json};
 
+use super::protection;
 use super::upgrade::next_level;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
@@ -84,11 +85,20 @@ impl StatusCounts {
 
 /// Prints the status. Fails if the quorum is offline, if the responding node and the controllers belong to different
 /// clusters (M33), or if a partition is offline or refuses writes.
-pub(crate) fn run(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
+pub(crate) fn run(
+    global: &Global,
+    cluster: &v1::DescribeClusterResponse,
+    protection: Option<&v1::Protection>,
+) -> Outcome {
     let counts = StatusCounts::new(cluster);
     match global.output {
-        OutputFormat::Json => print_json(cluster, &counts)?,
-        OutputFormat::Text => print_text(cluster, &counts)?,
+        OutputFormat::Json => print_json(cluster, &counts, protection)?,
+        OutputFormat::Text => {
+            print_text(cluster, &counts)?;
+            if let Some(protection) = protection {
+                protection::print(protection)?;
+            }
+        }
     }
 
     let has_controller = cluster.controller.is_some() && cluster.outage.is_none();
@@ -115,12 +125,17 @@ fn finding_as_json(finding: &v1::Finding) -> Value {
         "node_id": finding.node_id,
         "topic": finding.topic,
         "group": finding.group,
+        "link": finding.link,
     })
 }
 
-fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> Outcome {
+fn print_json(
+    cluster: &v1::DescribeClusterResponse,
+    counts: &StatusCounts,
+    protection: Option<&v1::Protection>,
+) -> Outcome {
     let quorum = cluster.quorum.as_ref();
-    output::json(&json!({
+    let mut status = json!({
         "cluster_id": cluster.cluster_id,
         "controller": cluster.controller,
         "outage": quorum.and_then(|quorum| quorum.outage.as_ref()).or(cluster.outage.as_ref()),
@@ -145,7 +160,11 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
         "offline_partitions": counts.offline,
         "under_replicated_partitions": counts.under_replicated,
         "under_min_isr_partitions": counts.under_min_isr,
-    }))
+    });
+    if let Some(protection) = protection {
+        status["protection"] = protection::to_json(protection);
+    }
+    output::json(&status)
 }
 
 fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> Outcome {
