@@ -315,6 +315,7 @@ prepare_python_clients() {
 # For .ci/kafka.
 prepare_all_kafka_clients() {
     prepare_kafka_clients
+    prepare_link_sources
     prepare_franz_go
     prepare_kafkajs
     prepare_python_clients
@@ -338,6 +339,21 @@ download_kafka_jars() {
     if [ ! -d "$jars/old" ]; then
         mvn --quiet --batch-mode --file "$pom" dependency:copy \
             -Dartifact=org.apache.kafka:kafka-clients:3.9.1 "-DoutputDirectory=$jars/old"
+    fi
+}
+
+# For the tests of links: an older Apache Kafka in target/old-kafka-java, and Kafka's test plugin for tiered storage.
+prepare_link_sources() {
+    install_commands jq:jq
+    with_lock kafka-java download_link_sources
+}
+
+download_link_sources() {
+    local source=cluster-tests/clients/kafka plugin=$target/kafka-java/tiered
+    download_jars "$target/old-kafka-java" "$source/old-kafka.xml"
+    if [ ! -d "$plugin" ]; then
+        mvn --quiet --batch-mode --file "$source/pom.xml" dependency:copy \
+            -Dartifact=org.apache.kafka:kafka-storage:4.3.1:jar:test "-DoutputDirectory=$plugin"
     fi
 }
 

@@ -6,7 +6,9 @@ import io
 import pytest
 
 # Modules with shared checks get the same detailed assertion messages as the tests.
-pytest.register_assert_rewrite("harness", "late_requests", "exchange", "secured", "writers", "consumers", "managed_groups", "wire")
+pytest.register_assert_rewrite(
+    "harness", "late_requests", "exchange", "secured", "writers", "consumers", "managed_groups", "wire", "links", "link_source"
+)
 
 from harness import Cluster  # noqa: E402
 

@@ -27,6 +27,7 @@ public class ExactlyOnce {
             Runtime.getRuntime().halt(1);
             return null;
         });
+        Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
         streams.start();
     }
 }

@@ -31,9 +31,9 @@ class Kafka:
 
     The constructor formats the data directories. The `with` block starts the nodes and kills them at its end."""
 
-    def __init__(self, directory, nodes=1, settings=None, jvm_options=("-Xmx1g",)):
+    def __init__(self, directory, nodes=1, settings=None, jvm_options=("-Xmx1g",), class_path=f"{JARS}/*"):
         self.directory = directory
-        self.jvm_options = jvm_options
+        self.java = ["java", *jvm_options, "-cp", class_path]
         self.processes = {}
         self.files = {}
 
@@ -45,13 +45,13 @@ class Kafka:
                 "process.roles": "broker,controller",
                 "node.id": node,
                 "controller.quorum.voters": ",".join(f"{voter}@127.0.0.1:{at + 1}" for voter, at in ports.items()),
-                "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{port + 1}",
                 "controller.listener.names": "CONTROLLER",
                 "log.dirs": f"{directory}/kafka-{node}",
                 "offsets.topic.replication.factor": nodes,
                 "share.coordinator.state.topic.replication.factor": nodes,
             }
-            self.files[node] = write_properties(f"{directory}/kafka-{node}.properties", required | (settings or {}))
+            path = f"{directory}/kafka-{node}.properties"
+            self.files[node] = write_properties(path, required | self.listeners(node, port) | (settings or {}))
 
         with ThreadPoolExecutor() as executor:
             list(executor.map(self.format, self.files))
@@ -65,12 +65,15 @@ class Kafka:
         for node in list(self.processes):
             self.kill(node)
 
+    def listeners(self, node, port):
+        """The settings of a node's listeners."""
+        return {"listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{port + 1}"}
+
     def format(self, node):
-        java("kafka.tools.StorageTool", "format", "--config", self.files[node], "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg")
+        run([*self.java, "kafka.tools.StorageTool", "format", "--config", self.files[node], "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg"])
 
     def start(self, node):
-        command = ["java", *self.jvm_options, "-cp", f"{JARS}/*", "kafka.Kafka", self.files[node]]
-        self.processes[node] = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+        self.processes[node] = subprocess.Popen([*self.java, "kafka.Kafka", self.files[node]], stdout=subprocess.DEVNULL)
 
     def kill(self, node):
         process = self.processes.pop(node)

@@ -55,6 +55,9 @@ func main() {
 	case "group":
 		groupMember(os.Args[2])
 		return
+	case "mirror":
+		useMirror(os.Args[2], os.Args[3], os.Args[4])
+		return
 	case "herd":
 		herd(os.Args[2], os.Args[3], os.Args[4:])
 		return
