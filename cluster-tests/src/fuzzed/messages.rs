@@ -53,6 +53,9 @@ pub const DECODERS: &[super::Target] = decoders! {
         ReassignRequest, ReassignResponse, SetReplicationFactorRequest, ListMovesRequest, ListMovesResponse,
         MarkBrokerRequest, Drain, DescribeBalanceRequest, DescribeBalanceResponse,
         ClusterSettingsRequest, ClusterSettingsResponse, DescribeLoadRequest, DescribeLoadResponse,
+        LinkName, LinkRequest, CheckSourceResponse, ChangeLinkResponse, DescribeLinksRequest, DescribeLinksResponse,
+        SyncLinkRequest, SyncLinkResponse, RetryLinkRequest, PromoteLinkRequest, PromoteLinkResponse,
+        ListSourceAclsResponse, CloseTopicsRequest, CheckHandoversResponse, ResumeTopicsRequest,
     }
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,
@@ -63,6 +66,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         CopyRequest, CopyResponse, FetchSnapshotRequest, FetchSnapshotReply,
         WorkerSessionRequest, WorkerSessionResponse, DescribeQueueRequest, DescribeQueueResponse,
         ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest, WaitForRecordsResponse,
+        LinkMessage,
     }
 };
 
