@@ -21,7 +21,7 @@ const SOURCE_TIME: Duration = Duration::from_secs(120);
 const DESCRIBE_TIME: Duration = Duration::from_secs(2);
 /// How long a node waits for a round if the request has no timeout.
 const DEFAULT_ROUND_TIME: Duration = Duration::from_secs(60);
-/// How long a node may go on after a request's timeout, to finish a round and to wait for handovers.
+/// How long a node may continue after a request's timeout, to finish a round and to wait for handovers.
 const FINISH_TIME: Duration = Duration::from_secs(30);
 
 fn links(channel: Channel) -> LinksClient<Channel> {

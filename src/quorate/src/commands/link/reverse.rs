@@ -490,7 +490,7 @@ impl Reversal<'_> {
         ))
     }
 
-    /// Lists every conflict, because the operator is told to delete the records.
+    /// Lists every conflict, because the operator will delete these records.
     fn format_conflicts(&self, conflicts: &[Conflict], topics: &[&str]) -> String {
         let mut lines = vec!["These partitions differ between the clusters:".to_owned()];
         for conflict in conflicts {
