@@ -18,8 +18,30 @@ require_root() {
     [ "$(id -u)" = 0 ] || fail "root is required to $1"
 }
 
+# require_version NAME MINIMUM URL COMMAND...: fails unless the first version that the command prints is new enough.
+require_version() {
+    local output
+    output=$("${@:4}" 2>/dev/null) && [[ $output =~ [0-9]+(\.[0-9]+)* ]] ||
+        fail "$4 is missing: install $1 $2 or newer ($3)"
+    printf '%s\n' "$2" "${BASH_REMATCH[0]}" | sort --version-sort --check=quiet ||
+        fail "$4 has version ${BASH_REMATCH[0]}: install $1 $2 or newer ($3)"
+}
+
+require_python() {
+    require_version Python "$(cat .python-version)" https://www.python.org/downloads python3 --version
+}
+
 require_go() {
-    command -v go >/dev/null || fail "go is missing: install Go 1.26 or newer (https://go.dev/dl)"
+    require_version Go 1.27 https://go.dev/dl go version
+}
+
+require_java() {
+    require_version JDK 25 https://adoptium.net java --version
+    require_version Maven 3.10 https://maven.apache.org mvn --batch-mode --version
+}
+
+require_node() {
+    require_version Node.js 26 https://nodejs.org node --version
 }
 
 # require_tests CARGO_OPTION... -- TEST_ARGUMENT...: fails unless each filter after the `--` selects a test that
@@ -132,8 +154,9 @@ install_commands() {
 # create_virtual_environment DIRECTORY REQUIREMENTS
 create_virtual_environment() {
     if ! cmp -s "$2" "$1/installed.txt"; then
+        require_python
         rm -rf "$1"
-        python3 -m venv "$1" || fail "cannot create a virtual environment (Debian: apt-get install python3-venv)"
+        python3 -m venv "$1" || fail "cannot create a virtual environment: install Python's venv module"
         "$1/bin/python" -m pip install --quiet --disable-pip-version-check --requirement "$2"
         cp "$2" "$1/installed.txt"
     fi
@@ -248,7 +271,7 @@ install_cross_rust() {
     if [ ! -d "$target/cross-rust" ] && rustup --quiet target add "$@" && rustup --quiet component add clippy; then
         return
     fi
-    create_conda_environment "$target/cross-rust" rust=1.94 "${@/#/rust-std-}"
+    create_conda_environment "$target/cross-rust" rust=1.100 "${@/#/rust-std-}"
 }
 
 # with_cross_rust COMMAND...: runs the command with the toolchain of prepare_cross_rust.
@@ -323,7 +346,8 @@ prepare_all_kafka_clients() {
 
 # kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
 prepare_kafka_clients() {
-    install_commands kcat:kcat pgrep:procps java:default-jre-headless mvn:maven
+    require_java
+    install_commands kcat:kcat pgrep:procps
     prepare_kafka_python
     with_lock kafka-java download_kafka_jars
 }
@@ -368,7 +392,7 @@ prepare_franz_go() {
 
 # KafkaJS in target/kafkajs.
 prepare_kafkajs() {
-    install_commands npm:npm
+    require_node
     with_lock kafkajs install_kafkajs
 }
 
@@ -384,7 +408,7 @@ install_kafkajs() {
 
 # For .ci/kafka-suites: Apache Kafka's tests and the compiled adapter in target/kafka-suites.
 prepare_kafka_suites() {
-    install_commands javac:default-jdk-headless mvn:maven
+    require_java
     with_lock kafka-suites build_kafka_suites
 }
 
@@ -396,7 +420,7 @@ build_kafka_suites() {
     checksum=$(cat "$source/pom.xml" "$source"/quorate/*/*.java | sha256sum)
     if [ "$checksum" != "$(cat "$directory/installed.txt" 2>/dev/null)" ]; then
         rm -rf "$classes"
-        javac -J-XX:TieredStopAtLevel=1 -proc:none -classpath "$jars/*" -d "$classes" "$source"/quorate/*/*.java
+        javac -J-XX:TieredStopAtLevel=1 -classpath "$jars/*" -d "$classes" "$source"/quorate/*/*.java
         java -XX:TieredStopAtLevel=1 -classpath "$classes:$jars/*" quorate.adapter.Patches "$classes"
         # A run that is in progress keeps the old file.
         jar --create --file "$directory/new.jar" -C "$classes" .
@@ -408,7 +432,7 @@ build_kafka_suites() {
 # Testcontainers for Python in target/testcontainers-python, and for Java in target/testcontainers-java.
 prepare_testcontainers() {
     local source=cluster-tests/containers
-    install_commands javac:default-jdk-headless mvn:maven
+    require_java
     with_lock testcontainers create_virtual_environment "$target/testcontainers-python" "$source/requirements.txt"
     with_lock testcontainers download_jars "$target/testcontainers-java" "$source/pom.xml"
 }
@@ -484,7 +508,7 @@ download_docs_packages() {
         micromamba create --quiet --yes --prefix "$tools/grpcurl" --channel conda-forge grpcurl; then
         ln -s "$tools/grpcurl/bin/grpcurl" "$tools/bin/grpcurl"
     else
-        GOBIN=$tools/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3
+        GOBIN=$tools/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.4
     fi
 
     # Building a program that imports gRPC also fills the build cache. A page's `@latest` resolves to these versions.

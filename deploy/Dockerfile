@@ -10,7 +10,7 @@
 ARG BINARY=build
 ARG BASE=debian:bookworm-slim
 
-FROM rust:1.88-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --profile dist --locked --package quorate \

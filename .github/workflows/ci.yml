@@ -28,7 +28,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: cargo test --locked --no-fail-fast
 
@@ -43,7 +43,7 @@ jobs:
     # The scripts install Debian's packages, and a binary built on the runner's Ubuntu would need a newer C library.
     # They also create namespaces, mount file systems and start a Docker engine, whose storage needs a volume.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /var/lib/docker

@@ -22,8 +22,8 @@ jobs:
         with:
           persist-credentials: false
       # The license notices come from the toolchain of the next job, so both have the same version.
-      - run: rustup toolchain install 1.95 --profile minimal
-      - run: cargo +1.95 build --profile dist --locked --package quorate
+      - run: rustup toolchain install 1.100 --profile minimal
+      - run: cargo +1.100 build --profile dist --locked --package quorate
       - uses: actions/upload-artifact@v4
         with:
           name: macos-binary
@@ -36,7 +36,7 @@ jobs:
     timeout-minutes: 180
     # ci.yml explains the container.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /var/lib/docker
@@ -82,7 +82,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - uses: actions/download-artifact@v5
         with:
           name: release

@@ -30,7 +30,7 @@ jobs:
     timeout-minutes: 350
     # ci.yml explains the container.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /var/lib/docker

@@ -29,7 +29,7 @@
       <classifier>test</classifier>
     </dependency>
 
-    <!-- Their helpers. -->
+    <!-- Their helpers. The tests are already compiled, so JUnit, Mockito and Log4j change only together with Kafka. -->
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-clients</artifactId>
@@ -108,20 +108,25 @@
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>2.0.20</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
     </dependency>
 
     <!-- For the adapter. -->
     <dependency>
       <groupId>org.javassist</groupId>
       <artifactId>javassist</artifactId>
-      <version>3.30.2-GA</version>
+      <version>3.33.0-GA</version>
     </dependency>
     <dependency>
       <groupId>org.objenesis</groupId>
       <artifactId>objenesis</artifactId>
-      <version>3.3</version>
+      <version>3.7</version>
     </dependency>
   </dependencies>
 </project>

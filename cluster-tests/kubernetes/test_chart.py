@@ -106,7 +106,7 @@ class Issuer:
         def name(text):
             return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
-        now = datetime.datetime.now(datetime.timezone.utc)
+        now = datetime.datetime.now(datetime.UTC)
         builder = x509.CertificateBuilder(
             issuer_name=name("issuer"),
             subject_name=name(common_name),

@@ -116,7 +116,8 @@ script_rejects_a_corrupt_archive() {
 wheel_passes_the_examples() {
     not command -v cargo
     not command -v quorate
-    PIP_NO_INDEX=1 PIP_FIND_LINKS=/test/wheels sh /test/repository/cluster-tests/packages/wheel.sh "$SCRATCH"
+    PATH=/test/wheel-python/bin:$PATH PIP_NO_INDEX=1 PIP_FIND_LINKS=/test/wheels \
+        sh /test/repository/cluster-tests/packages/wheel.sh "$SCRATCH"
     PATH=$SCRATCH/venv/bin:$PATH is_the_released_binary "$SCRATCH/venv/bin/quorate"
     has_notices "$SCRATCH"/venv/lib/*/site-packages/pytest_quorate-*.dist-info/licenses
 }

@@ -16,7 +16,7 @@ use cluster_tests::fuzzed::{
 use cluster_tests::hostile::batch;
 use cluster_tests::{by_tier, seed};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 /// Runs a target with one seed after another. A panic prints the seed.
 ///

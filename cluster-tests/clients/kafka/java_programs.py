@@ -21,6 +21,6 @@ def java_program(main, heap="128m", needs_tools=False):
 @functools.cache
 def _compile(main, libraries):
     directory = tempfile.TemporaryDirectory()
-    compiler = ["java", "-XX:TieredStopAtLevel=1", "--module", "jdk.compiler/com.sun.tools.javac.Main", "-proc:none"]
+    compiler = ["javac", "-J-XX:TieredStopAtLevel=1"]
     run([*compiler, "-cp", libraries, "-d", directory.name, HERE / f"{main}.java"])
     return directory

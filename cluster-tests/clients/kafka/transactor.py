@@ -61,7 +61,7 @@ def librdkafka():
 
 
 def kafka_python():
-    # Version 3.0.12 drops a request if its coordinator refuses the connection, and then waits for the answer forever.
+    # Version 3.0.13 drops a request if its coordinator refuses the connection, and then waits for the answer forever.
     lost = "Got an exception when trying to find a node"
     logging.getLogger("kafka.producer.sender").addFilter(lambda line: lost in line.getMessage() and os._exit(1))
     producer = kafka.KafkaProducer(**PRODUCER)

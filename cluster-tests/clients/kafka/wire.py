@@ -61,7 +61,6 @@ class Connection:
 
         Raises OSError, EOFError or TimeoutError if the connection breaks or says nothing for long."""
         self.writer.write(data(struct.pack(">hhi", *api, 0) + string("a-test") + body))
-        # Before Python 3.12, `wait_for` can swallow a cancellation, and a member would then never stop.
         async with asyncio.timeout(60):
             size = await self.reader.readexactly(4)
         response = Response(await self.reader.readexactly(struct.unpack(">i", size)[0]))

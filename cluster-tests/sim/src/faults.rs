@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_metadata::Command;
 use quorate_replication::StreamId;
 use quorate_types::{NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::events::SimEvent;

@@ -7,7 +7,7 @@ use quorate_liveness::{LivenessTiming, PulseTiming};
 use quorate_replication::{DeferralOptions, HostOptions, Timing};
 use quorate_types::{NodeId, TopicId, TopicName};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::environment::clock::{has_wrong_clock, ms, us};
 

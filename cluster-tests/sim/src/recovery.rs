@@ -14,7 +14,7 @@ use std::time::Duration;
 use quorate_log::set_aside_logs;
 use quorate_metadata::{Command, MetadataImage, Outcome, Recovery, Secret};
 use quorate_types::{ClusterId, NodeId, Timestamp, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::cluster::controller::VOTER_COUNT;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_replication::StreamId;
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::events::SimEvent;
 use super::trace::note;

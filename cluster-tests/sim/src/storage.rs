@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quorate_log::{Dir, DirectoryState, JournalOptions, open_journal};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::environment::disk::{NodeDisk, SimDisk, small_journal};
 use crate::storage::corruption::{Corruption, flip_bit};

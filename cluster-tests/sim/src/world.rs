@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_log::JournalOptions;
 use quorate_types::{NodeId, TopicPartition};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::counts::Counts;
 use super::events::{EventQueue, SimEvent};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
 

@@ -4,7 +4,7 @@
 //! between two sectors. The length is written independently: if it reaches the disk before the pages,
 //! they read as zeros.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::Fate;

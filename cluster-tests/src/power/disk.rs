@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::time::SystemTime;
 
 use fuser::Errno;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::content::Content;

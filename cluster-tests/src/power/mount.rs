@@ -5,13 +5,13 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem,
-    FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate,
+    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
+    SecurityContext, SetAttr, WriteFlags,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -221,8 +221,8 @@ fn attributes(number: u64, inode: &Inode) -> FileAttr {
     }
 }
 
-fn permissions(mode: u32, umask: u32) -> u16 {
-    (mode & !umask & 0o7777) as u16
+fn permissions(mode: Mode, umask: Mode) -> u16 {
+    mode.difference(umask).bits()
 }
 
 impl PowerFs {
@@ -291,21 +291,14 @@ impl Filesystem for PowerFs {
         &self,
         _: &Request,
         ino: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _: bool,
         reply: ReplyAttr,
     ) {
-        let cut = size.map_or(Ok(()), |length| self.set_len(ino.0, length));
+        let cut = changes
+            .size
+            .map_or(Ok(()), |length| self.set_len(ino.0, length));
         match cut.and_then(|()| self.attributes_of(ino.0)) {
             Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
@@ -317,8 +310,10 @@ impl Filesystem for PowerFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let kind = InodeKind::Folder(Names::default());
@@ -333,9 +328,12 @@ impl Filesystem for PowerFs {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _flags: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let kind = InodeKind::File(super::content::Content::default());
@@ -371,6 +369,7 @@ impl Filesystem for PowerFs {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if parent != new_parent {
@@ -384,7 +383,7 @@ impl Filesystem for PowerFs {
         empty(reply, self.on().and_then(renamed));
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
     }
 

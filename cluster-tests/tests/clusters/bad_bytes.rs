@@ -11,7 +11,7 @@ use prost_types::FileDescriptorSet;
 use quorate_proto::v1::{Acks, FILE_DESCRIPTOR_SET};
 use quorate_types::Endpoint;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -138,7 +138,7 @@ fn streams_allowed(bytes: &[u8]) -> Option<u32> {
         let length = u32::from_be_bytes([0, rest[0], rest[1], rest[2]]) as usize;
         let payload = rest.get(9..9 + length)?;
         if rest[3] == 4 {
-            let mut settings = payload.chunks_exact(6);
+            let mut settings = payload.as_chunks::<6>().0.iter();
             let found = settings.find(|pair| pair[..2] == MAX_CONCURRENT_STREAMS.to_be_bytes());
             return found.map(|pair| u32::from_be_bytes([pair[2], pair[3], pair[4], pair[5]]));
         }

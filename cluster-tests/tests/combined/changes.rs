@@ -2,7 +2,7 @@
 
 use cluster_tests::eventually;
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
@@ -39,7 +39,7 @@ const CLEANUP_POLICIES: &[&str] = &["delete", "compact", "compact,delete"];
 
 /// Draws `count` nodes, as a list for the command line.
 fn draw_nodes(nodes: &[NodeId], count: usize, rng: &mut StdRng) -> String {
-    let nodes = nodes.choose_multiple(rng, count).map(ToString::to_string);
+    let nodes = nodes.sample(rng, count).map(ToString::to_string);
     nodes.collect::<Vec<_>>().join(",")
 }
 

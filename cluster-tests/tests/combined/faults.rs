@@ -1,7 +1,7 @@
 //! The faults of a round. [`Nodes::heal`] ends all of them.
 
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -22,7 +22,7 @@ use cluster_tests::{MachineLock, Tier, by_tier, seed};
 use quorate_types::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use crate::changes::Change;

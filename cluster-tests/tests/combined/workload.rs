@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, ProducerRecord};
 use quorate_types::ErrorCode;
 use quorate_workload::{StoredRecord, Violation, Writer, WriterOptions, check, read_all};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;

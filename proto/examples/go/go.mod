@@ -1,6 +1,6 @@
 module examples
 
-go 1.26
+go 1.27
 
 require (
 	google.golang.org/grpc v1.86.0

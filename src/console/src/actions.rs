@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::{Extension, Path};
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{Html as HtmlResponse, IntoResponse, Redirect, Response};
 use maud::html;
 use percent_encoding::percent_decode;
 use quorate_broker::ProduceCall;
@@ -247,7 +247,7 @@ pub(crate) fn refusal(console: &Console, reason: &str, back: &str) -> Response {
     };
 
     let html = document(console, &PageUrl::parse(back), &page);
-    (StatusCode::CONFLICT, Html(html.0)).into_response()
+    (StatusCode::CONFLICT, HtmlResponse(html.into_string())).into_response()
 }
 
 /// Returns the URL of the page that contains an action's form.
@@ -322,7 +322,7 @@ pub(crate) async fn act(
     match forms::page(&console, &url, &Form::refused(form, error)).await {
         Ok(page) => {
             let html = document(&console, &url, &page);
-            (StatusCode::CONFLICT, Html(html.0)).into_response()
+            (StatusCode::CONFLICT, HtmlResponse(html.into_string())).into_response()
         }
         // The form's page no longer exists, for example because the topic was deleted.
         Err(_not_found) => refusal(&console, &reason, "/topics"),

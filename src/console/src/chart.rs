@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 /// The width of a chart in SVG units. The browser stretches it to the available space.
 const WIDTH: f32 = 600.0;
@@ -102,7 +102,7 @@ pub(crate) struct Axes<'a> {
 }
 
 /// Renders a chart that fills its column. The page's script shows the value under the pointer.
-pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Markup {
+pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Html {
     let points = reduce(samples, MAX_POINTS, axes.reduce);
     let top = scale(&points);
     let (line, area) = paths(&points, top, WIDTH, HEIGHT);
@@ -123,8 +123,8 @@ pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Markup {
             svg.ch viewBox="0 -1 600 102" preserveAspectRatio="none" role="img" aria-label=(axes.label)
                 data-values=(values.join("|")) data-from=(axes.from) data-to=(axes.to) {
                 path.gr d="M0 0H600M0 50H600M0 100H600" {}
-                path.ar d=(PreEscaped(area)) {}
-                path.ln d=(PreEscaped(line)) {}
+                path.ar d=(area) {}
+                path.ln d=(line) {}
                 @for mark in axes.marks { path.mk d={ "M" ((mark * WIDTH).round()) " 0V100" } {} }
             }
             @if top > 0.0 { span.q { (top_label) } }
@@ -133,12 +133,12 @@ pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Markup {
 }
 
 /// Renders a sparkline for a table cell.
-pub(crate) fn spark(samples: &[f32], label: &str) -> Markup {
+pub(crate) fn spark(samples: &[f32], label: &str) -> Html {
     let points = reduce(samples, 40, Reduce::Mean);
     let (line, _) = paths(&points, scale(&points), 96.0, 18.0);
     html! {
         svg width="96" height="20" viewBox="0 -1 96 20" role="img" aria-label=(label) {
-            path.ln d=(PreEscaped(line)) {}
+            path.ln d=(line) {}
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The values of a form and its validation error, with which a refused form is displayed again.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_types::RequestError;
 use quorate_types::words::sentence;
 
@@ -90,7 +90,7 @@ impl Form {
     }
 
     /// Renders a field with its label and its error, if any.
-    pub(crate) fn field(&self, name: &str, label: &str, input: &Markup) -> Markup {
+    pub(crate) fn field(&self, name: &str, label: &str, input: &Html) -> Html {
         let error = self
             .error
             .as_ref()
@@ -104,7 +104,7 @@ impl Form {
     }
 
     /// Renders the error that concerns the form as a whole, if any.
-    pub(crate) fn problem(&self) -> Markup {
+    pub(crate) fn problem(&self) -> Html {
         let error = self.error.as_ref().filter(|error| error.field.is_none());
         html! { @if let Some(error) = error { p.bad role="alert" { (with_code(&error.reason)) } } }
     }

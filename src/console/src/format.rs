@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_types::words::{duration, sentence, with_commas};
 use quorate_types::{ByteSize, ErrorCode, Timestamp};
 
@@ -24,7 +24,7 @@ pub(crate) fn error_sentence(code: ErrorCode, message: &str) -> String {
 }
 
 /// Renders a message that is also printed on the command line, with the parts between backticks as code.
-pub(crate) fn with_code(text: &str) -> Markup {
+pub(crate) fn with_code(text: &str) -> Html {
     if !text.matches('`').count().is_multiple_of(2) {
         return html! { (text) };
     }
@@ -68,7 +68,7 @@ pub(crate) fn since(time: Timestamp) -> String {
 }
 
 /// Renders a timestamp in UTC. The page's script converts it to the browser's time zone.
-pub(crate) fn time(timestamp: Timestamp) -> Markup {
+pub(crate) fn time(timestamp: Timestamp) -> Html {
     let Some(time) = DateTime::<Utc>::from_timestamp_millis(timestamp.millis()) else {
         return html! { (timestamp.millis()) " ms" };
     };

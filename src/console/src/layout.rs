@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use quorate_auth::LoginMethod;
 use quorate_metadata::Registration;
 use quorate_types::NodeId;
@@ -41,9 +41,9 @@ pub(crate) struct Regions(pub(crate) Vec<(&'static str, String)>);
 
 impl Regions {
     /// Registers a region and returns its markup. The live stream sends it again whenever its content changes.
-    pub(crate) fn add(&mut self, id: &'static str, class: &str, content: &Markup) -> Markup {
+    pub(crate) fn add(&mut self, id: &'static str, class: &str, content: &Html) -> Html {
         let region = html! { section id=(id) class=(class) { (content) } };
-        self.0.push((id, region.0.clone()));
+        self.0.push((id, region.clone().into_string()));
         region
     }
 }
@@ -53,13 +53,13 @@ pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) tab: Option<Tab>,
     pub(crate) regions: Regions,
-    pub(crate) body: Markup,
+    pub(crate) body: Html,
     /// How often the live stream renders the page again to look for changed regions.
     pub(crate) refresh_interval: Duration,
 }
 
 impl Page {
-    pub(crate) fn new(title: impl Into<String>, tab: Tab, regions: Regions, body: Markup) -> Self {
+    pub(crate) fn new(title: impl Into<String>, tab: Tab, regions: Regions, body: Html) -> Self {
         Self {
             title: title.into(),
             tab: Some(tab),
@@ -72,7 +72,7 @@ impl Page {
 
 /// Renders a complete HTML document. `data-nodes` lists the other nodes, to which the script fails over when this one
 /// dies (console T7).
-pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup {
+pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Html {
     let nodes = console.other_nodes().join(" ");
     let search = if url.path() == "/find" {
         url.get("q")
@@ -127,7 +127,7 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup 
     }
 }
 
-fn head(title: &str) -> Markup {
+fn head(title: &str) -> Html {
     html! {
         meta charset="utf-8";
         meta name="viewport" content="width=device-width";
@@ -138,7 +138,7 @@ fn head(title: &str) -> Markup {
 }
 
 /// Renders a document without navigation or script, for a caller who has not been admitted.
-pub(crate) fn bare_document(title: &str, body: &Markup) -> Markup {
+pub(crate) fn bare_document(title: &str, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -151,7 +151,7 @@ pub(crate) fn bare_document(title: &str, body: &Markup) -> Markup {
     }
 }
 
-fn logo() -> Markup {
+fn logo() -> Html {
     html! {
         svg width="20" height="20" viewBox="0 0 20 20" aria-hidden="true" {
             circle cx="10" cy="4.5" r="3.5" fill="var(--accent)" {}
@@ -172,7 +172,7 @@ pub(crate) enum Severity {
 }
 
 /// Renders the icon for a severity. It is hidden from screen readers, because the adjacent text conveys the same.
-pub(crate) fn icon(severity: Severity) -> Markup {
+pub(crate) fn icon(severity: Severity) -> Html {
     let shapes = match severity {
         Severity::Good => {
             r#"<circle cx="8" cy="8" r="6" fill="none" stroke="var(--edge)" stroke-width="1.5"/><path d="m5.3 8.2 1.9 1.9 3.6-4" fill="none" stroke="var(--muted)" stroke-width="1.5"/>"#
@@ -185,11 +185,11 @@ pub(crate) fn icon(severity: Severity) -> Markup {
         }
     };
 
-    html! { svg width="16" height="16" viewBox="0 0 16 16" aria-hidden="true" { (PreEscaped(shapes)) } }
+    html! { svg width="16" height="16" viewBox="0 0 16 16" aria-hidden="true" { (Html::from_already_escaped_const(shapes)) } }
 }
 
 /// Renders a state as an icon followed by text.
-pub(crate) fn state(severity: Severity, text: &str) -> Markup {
+pub(crate) fn state(severity: Severity, text: &str) -> Html {
     let class = match severity {
         Severity::Good => "st",
         Severity::Warning => "st warn",
@@ -200,7 +200,7 @@ pub(crate) fn state(severity: Severity, text: &str) -> Markup {
 
 /// Renders the icon of a partition's replica on `node`. A node in `down` is shown as out of sync, even if the metadata
 /// still lists it as the leader or in the ISR.
-pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[NodeId]) -> Markup {
+pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[NodeId]) -> Html {
     let is_up = !down.contains(&node);
     let role = if is_up && registration.leader == Some(node) {
         ReplicaRole::Leader
@@ -220,7 +220,7 @@ enum ReplicaRole {
 }
 
 /// Renders the icon of a replica: leader, in sync or out of sync.
-fn replica(role: ReplicaRole) -> Markup {
+fn replica(role: ReplicaRole) -> Html {
     let (label, shape) = match role {
         ReplicaRole::Leader => (
             "leader",
@@ -237,12 +237,12 @@ fn replica(role: ReplicaRole) -> Markup {
     };
 
     html! {
-        svg width="22" height="22" viewBox="0 0 22 22" role="img" aria-label=(label) { (PreEscaped(shape)) }
+        svg width="22" height="22" viewBox="0 0 22 22" role="img" aria-label=(label) { (Html::from_already_escaped_const(shape)) }
     }
 }
 
 /// Renders the legend for the replica icons.
-pub(crate) fn replica_legend() -> Markup {
+pub(crate) fn replica_legend() -> Html {
     html! {
         span.r.legend {
             span { (replica(ReplicaRole::Leader)) "leader" }
@@ -253,7 +253,7 @@ pub(crate) fn replica_legend() -> Markup {
 }
 
 /// Renders a page's heading, with a subtitle below it and optional actions beside it.
-pub(crate) fn heading(title: &Markup, subtitle: &Markup, actions: Option<&Markup>) -> Markup {
+pub(crate) fn heading(title: &Html, subtitle: &Html, actions: Option<&Html>) -> Html {
     html! {
         div.head {
             div {
@@ -266,11 +266,11 @@ pub(crate) fn heading(title: &Markup, subtitle: &Markup, actions: Option<&Markup
 }
 
 /// Renders a name that the browser truncates with an ellipsis if it is too long.
-pub(crate) fn truncated(name: &str) -> Markup {
+pub(crate) fn truncated(name: &str) -> Html {
     html! { span.cut title=(name) { (name) } }
 }
 
 /// A link to a node's page.
-pub(crate) fn node_link(node: NodeId) -> Markup {
+pub(crate) fn node_link(node: NodeId) -> Html {
     html! { a href={ "/nodes/" (node) } { "Node " (node) } }
 }

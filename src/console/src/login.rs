@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::extract::RawQuery;
 use axum::http::header::{AUTHORIZATION, COOKIE, SET_COOKIE, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{Html as HtmlResponse, IntoResponse, Redirect, Response};
 use maud::html;
 use quorate_auth::{COOKIE_LIFETIME, Login, LoginMethod, Secret};
 use quorate_gateway::{Caller, Gateway, Logins};
@@ -120,7 +120,11 @@ pub(crate) fn login_page(
         }
     };
 
-    (status, Html(bare_document("Log in", &body).0)).into_response()
+    (
+        status,
+        HtmlResponse(bare_document("Log in", &body).into_string()),
+    )
+        .into_response()
 }
 
 /// Handles `GET /login?next=PATH`.

@@ -19,7 +19,7 @@ mod topics;
 
 use axum::extract::Extension;
 use axum::http::{StatusCode, Uri};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{Html as HtmlResponse, IntoResponse, Response};
 use maud::html;
 use quorate_auth::{Operation, Resource};
 
@@ -134,5 +134,9 @@ pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> R
         }
     };
 
-    (status, Html(document(&console, &url, &page).0)).into_response()
+    (
+        status,
+        HtmlResponse(document(&console, &url, &page).into_string()),
+    )
+        .into_response()
 }

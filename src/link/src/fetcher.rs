@@ -9,7 +9,6 @@ mod router;
 mod shared;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -46,7 +45,7 @@ impl Fetcher {
 
     /// Copies records until the future is dropped, which the caller must do once the link is deleted. Call it only once.
     #[boxed]
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         let mut router = Router::new(&self.shared, &self.link);
         let mut copiers = FuturesUnordered::new();
         let mut brokers = BTreeSet::new();

@@ -87,6 +87,7 @@ fn expand(mut function: ItemFn, lifetime: Option<Lifetime>) -> syn::Result<Token
     function.block = parse_quote!({
         Box::pin(async move {
             // The first `return` fixes the block's type, which `?` and coercions in the body depend on.
+            #[allow(unreachable_code)]
             if let Some(output) = None::<#output> {
                 return output;
             }
@@ -137,7 +138,7 @@ struct NameElidedLifetimes<'a>(&'a Lifetime);
 
 impl VisitMut for NameElidedLifetimes<'_> {
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
-        if let Some((_, lifetime)) = &mut receiver.reference {
+        if let syn::ReceiverKind::Reference(_, lifetime, _) = &mut receiver.kind {
             lifetime.get_or_insert_with(|| self.0.clone());
         }
     }

@@ -6,7 +6,7 @@ use syn::visit_mut::{self, VisitMut};
 use syn::{Error, FnArg, ImplItem, ImplItemFn, ItemFn, ItemImpl, Lifetime, Path, parse_quote};
 
 pub(crate) fn expand(mut block: ItemImpl) -> syn::Result<TokenStream> {
-    let Some((_, trait_path, _)) = block.trait_.clone() else {
+    let Some((trait_path, _)) = block.trait_.clone() else {
         let message = "#[boxed_methods] needs the implementation of a trait";
         return Err(Error::new_spanned(&block.self_ty, message));
     };
@@ -38,6 +38,7 @@ fn move_body(method: &mut ImplItemFn, trait_path: &Path) -> syn::Result<TokenStr
     let mut body = ItemFn {
         attrs: std::mem::take(&mut method.attrs),
         vis: syn::Visibility::Inherited,
+        modifiers: syn::FnModifiers::default(),
         sig: method.sig.clone(),
         block: Box::new(method.block.clone()),
     };
@@ -105,7 +106,7 @@ impl NumberElidedLifetimes {
 
 impl VisitMut for NumberElidedLifetimes {
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
-        if let Some((_, lifetime)) = &mut receiver.reference {
+        if let syn::ReceiverKind::Reference(_, lifetime, _) = &mut receiver.kind {
             lifetime.get_or_insert_with(|| self.add());
         }
     }

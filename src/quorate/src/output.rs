@@ -193,7 +193,7 @@ fn table_within<T>(columns: &[Column<T>], rows: &[T], width: Option<usize>) -> S
 
     let mut table = Table::new();
     table
-        .load_preset(NOTHING)
+        .load_style(NOTHING)
         .set_header(columns.iter().map(|column| column.heading));
     for row in lines {
         table.add_row(row.into_iter().map(colored));

@@ -150,7 +150,7 @@ fn plan_voter_change(
     }
 
     let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
-    membership.learner_ids().find_map(|new| {
+    membership.non_write_voter_ids().find_map(|new| {
         let old = voters.iter().find(|old| old.node == new.node)?;
         let matched = progress.get(&new).copied().flatten()?;
         if !is_registered(new) || matched.index + CAUGHT_UP_ENTRIES < last_index {

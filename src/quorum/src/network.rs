@@ -17,8 +17,8 @@ use futures::StreamExt;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, Snapshot};
 use quorate_proto::internal as proto;
@@ -183,7 +183,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let message = proto::RaftRequest {
             receiver_matched: self.peers.matched_index(self.target, request.vote),
             ..self.request(codec::encode_append(&request))
@@ -197,7 +197,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             within(APPEND_TIMEOUT, append).await
         };
         let reply = sending.await;
-        self.on_reply(&address, reply)
+        let result: StreamAppendResult<TypeConfig> = self.on_reply(&address, reply)?;
+        Ok(result.map_err(Into::into))
     }
 
     async fn vote(

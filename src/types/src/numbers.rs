@@ -77,64 +77,109 @@ macro_rules! number {
 
 number!(
     /// A record's position in a partition, 0 … 2⁶³−1.
-    Offset, u64, i64, "offset"
+    Offset,
+    u64,
+    i64,
+    "offset"
 );
 number!(
     /// The epoch of a partition's leader. It increases with every leader change (KIP-101).
-    LeaderEpoch, u32, i32, "leader epoch"
+    LeaderEpoch,
+    u32,
+    i32,
+    "leader epoch"
 );
 number!(
     /// The version of a partition's metadata. An update carries it as the expected value of a compare-and-set.
-    PartitionEpoch, u32, i32, "partition epoch"
+    PartitionEpoch,
+    u32,
+    i32,
+    "partition epoch"
 );
 number!(
     /// Identifies one registration of a broker. It is the metadata log index of the `RegisterBroker` (KIP-903).
-    BrokerEpoch, u64, i64, "broker epoch"
+    BrokerEpoch,
+    u64,
+    i64,
+    "broker epoch"
 );
 number!(
     /// A partition's number within its topic, from 0.
-    PartitionId, u32, i32, "partition"
+    PartitionId,
+    u32,
+    i32,
+    "partition"
 );
 number!(
     /// The id of an idempotent producer (KIP-98).
-    ProducerId, u64, i64, "producer id"
+    ProducerId,
+    u64,
+    i64,
+    "producer id"
 );
 number!(
     /// Fences earlier instances of the same producer.
-    ProducerEpoch, u16, i16, "producer epoch"
+    ProducerEpoch,
+    u16,
+    i16,
+    "producer epoch"
 );
 number!(
     /// A producer's record counter in one partition. It wraps to 0 after 2³¹−1.
-    Sequence, u32, i32, "sequence"
+    Sequence,
+    u32,
+    i32,
+    "sequence"
 );
 number!(
     /// An index in the metadata log.
-    RaftIndex, u64, i64, "raft index"
+    RaftIndex,
+    u64,
+    i64,
+    "raft index"
 );
 number!(
     /// A Raft term.
-    Term, u64, i64, "term"
+    Term,
+    u64,
+    i64,
+    "term"
 );
 number!(
     /// Identifies a follower's standing request for one partition's records. A process never reuses such an id.
-    SubscriptionId, u64, i64, "subscription id"
+    SubscriptionId,
+    u64,
+    i64,
+    "subscription id"
 );
 number!(
     /// A shard of the consumer groups. All groups whose ids hash to the same shard have the same coordinator.
-    GroupShard, u32, i32, "group shard"
+    GroupShard,
+    u32,
+    i32,
+    "group shard"
 );
 number!(
     /// The epoch of a group shard's coordinator. It increases whenever the coordinator changes or becomes unavailable.
-    CoordinatorEpoch, u32, i32, "coordinator epoch"
+    CoordinatorEpoch,
+    u32,
+    i32,
+    "coordinator epoch"
 );
 number!(
     /// The version of a group's members and assignments. A member's epoch is the group's epoch at the last change
     /// that affected the member (KIP-848).
-    GroupEpoch, u32, i32, "group epoch"
+    GroupEpoch,
+    u32,
+    i32,
+    "group epoch"
 );
 number!(
     /// The sequence number that orders the offset commits of one group member.
-    CommitSeq, u64, i64, "commit sequence"
+    CommitSeq,
+    u64,
+    i64,
+    "commit sequence"
 );
 
 impl PartitionId {

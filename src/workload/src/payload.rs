@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// The values repeat after this many bytes, which is more than a default batch holds.
 const POOL_BYTES: usize = 2 << 20;

@@ -1,7 +1,7 @@
 // franz-go 1.21.4 to 1.22.0 sends acknowledgments on another connection than fetches.
 module quorate/franz-go-worker
 
-go 1.26.0
+go 1.27.0
 
 require github.com/twmb/franz-go v1.21.4
 

@@ -5,7 +5,7 @@ import java.io.UncheckedIOException;
 import java.net.HttpURLConnection;
 import java.net.InetAddress;
 import java.net.Socket;
-import java.net.URL;
+import java.net.URI;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
@@ -153,7 +153,7 @@ public final class Node {
     }
 
     private String get(String path) throws IOException {
-        var connection = (HttpURLConnection) new URL("http://" + address() + path).openConnection();
+        var connection = (HttpURLConnection) URI.create("http://" + address() + path).toURL().openConnection();
         connection.setReadTimeout(TIMEOUT_MS);
         try {
             return new String(connection.getInputStream().readAllBytes());

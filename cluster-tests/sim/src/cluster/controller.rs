@@ -9,7 +9,7 @@ use quorate_liveness::{
 };
 use quorate_metadata::MetadataImage;
 use quorate_types::{NodeId, Term};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::cluster::node::{ActiveController, ProposalPurpose};

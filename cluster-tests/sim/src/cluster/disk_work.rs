@@ -8,7 +8,7 @@ use quorate_log::{
 };
 use quorate_replication::{DiskJob, DiskJobDone, Event, Input};
 use quorate_types::{NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::loop_state::DiskJobState;
 use crate::environment::disk::NodeDisk;

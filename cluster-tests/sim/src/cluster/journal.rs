@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_log::{CheckpointNeed, FlushTicket};
 use quorate_replication::Event;
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::loop_state::FlushState;
 use crate::environment::clock::{ms, us};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::node::Process;
 use crate::cluster::shell::SimShell;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_metadata::{Command, Delta, Envelope, MetadataImage, Origin, Outcome};
 use quorate_replication::{Event, ProposalId, ProposalResult};
 use quorate_types::{DirectoryId, ErrorCode, Incarnation, NodeId, Term, Timestamp, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::node::ProposalPurpose;
 use crate::cluster::quorum::{Delivery, describe_proposal};

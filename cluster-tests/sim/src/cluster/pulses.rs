@@ -7,7 +7,7 @@ use quorate_liveness::{Pulse, Pulses};
 use quorate_metadata::{Broker, BrokerState, Command};
 use quorate_replication::RequestId;
 use quorate_types::{Incarnation, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::controller::{TICK, VOTER_COUNT};
 use crate::environment::clock::{ms, us};

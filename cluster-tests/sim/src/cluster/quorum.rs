@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_metadata::{AlterPartition, Command, Envelope, LogId, MetadataImage};
 use quorate_types::{DirectoryId, NodeId, RaftIndex, Term};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// The outcome of an election.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_replication::{Event, Input, Replica};
 use quorate_types::{LoopCount, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::loop_state::{Host, PublishedReplica, ReplicaLoop};
 use crate::cluster::shell::SimShell;

@@ -7,7 +7,7 @@ use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer};
 use quorate_metadata::{Command, DamagedReplica, RegisterBroker};
 use quorate_replication::Input;
 use quorate_types::{BrokerEpoch, Endpoint, NodeId, RaftIndex};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::node::{ControllerSession, Process, ProposalPurpose};
 use crate::environment::clock::ms;

@@ -8,7 +8,7 @@ use quorate_liveness::Timekeeper;
 use quorate_log::{DirectoryState, LogError, PartitionLog, ReadError, open_journal};
 use quorate_replication::{NodeCounters, Recovery};
 use quorate_types::{Incarnation, LoopCount, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::loop_state::{Host, ReplicaLoop};
 use crate::cluster::node::Process;

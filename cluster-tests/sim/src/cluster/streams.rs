@@ -8,7 +8,7 @@ use quorate_replication::{
     FollowerMessage, Input, LeaderLink, LeaderMessage, StreamId, ToFollower, ToLeader,
 };
 use quorate_types::{Lanes, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::environment::clock::{ms, us};
 use crate::environment::disk::NodeDisk;

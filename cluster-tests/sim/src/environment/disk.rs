@@ -12,7 +12,7 @@ use quorate_log::{
     Dir, DirFile, DiskFull, Entry, JournalCheckpoint, JournalContents, JournalDir, JournalOptions,
     OpenMode, SyncRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// The unit in which bytes reach the disk atomically. It is smaller than a real page, because the files are small too.

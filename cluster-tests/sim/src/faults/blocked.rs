@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::events::{LoopEvent, LoopId};
@@ -33,7 +33,7 @@ impl World {
     pub(crate) fn block_some_replica_loops_for(&mut self, node: NodeId, time: Duration) {
         let loops = self.loops_of(node);
         let count = self.rng.random_range(1..=loops.len().max(1));
-        for loop_id in loops.choose_multiple(&mut self.rng, count) {
+        for loop_id in loops.sample(&mut self.rng, count) {
             self.block_replica_loop_for(*loop_id, time);
         }
     }

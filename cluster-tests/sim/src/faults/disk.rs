@@ -7,7 +7,7 @@ use quorate_log::{Dir, LogStart};
 use quorate_record::{Batch, BatchHeader};
 use quorate_replication::{Event, Replica, Status};
 use quorate_types::{NodeId, Offset, RaftIndex};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::cluster::node::Backup;

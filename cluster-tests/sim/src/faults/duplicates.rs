@@ -9,7 +9,7 @@
 use quorate_liveness::{Admission, Candidate, Claims, Location, Sighting};
 use quorate_metadata::{Broker, Command, Outcome, RegisterBroker};
 use quorate_types::{BootId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::environment::network::Traffic;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_types::{ClusterTime, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::environment::clock::{draw_clock_error, ms, true_time};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_group::{Answer, GroupError, Heartbeat, Leave, is_membership_lost};
 use quorate_metadata::{CommittedPosition, OffsetToCommit};
 use quorate_types::{NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use super::calls::CallBody;
 use super::{Call, CallId, GroupEvent, Groups, Reply, partition_names};

@@ -8,7 +8,7 @@ use quorate_group::{
 };
 use quorate_metadata::{Committer, OffsetToCommit};
 use quorate_types::{MemberId, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Connection, Groups, HeartbeatResponse};
 use crate::environment::clock::us;

@@ -6,7 +6,7 @@
 
 use quorate_group::{ClassicAnswer, ClassicCaller, ClassicRequest, GroupError, Joined, Leave};
 use quorate_types::{ErrorCode, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use super::calls::{Call, CallBody};
 use super::classic_client::ClassicClient;

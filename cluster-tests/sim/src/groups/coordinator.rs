@@ -12,7 +12,7 @@ use quorate_group::{
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_replication::Tenure;
 use quorate_types::{CoordinatorEpoch, GroupEpoch, MemberId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::calls::CallBody;
 use super::{CallId, GroupEvent, GroupHost, GroupProposal, Reply};

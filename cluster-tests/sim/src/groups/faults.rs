@@ -4,7 +4,7 @@
 use quorate_group::Leave;
 use quorate_metadata::OffsetToCommit;
 use quorate_types::{NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::calls::CallBody;

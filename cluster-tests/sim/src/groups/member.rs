@@ -8,7 +8,7 @@ use quorate_metadata::{MemberProfile, MemberProtocol};
 use quorate_types::{
     Assignor, GroupEpoch, InstanceId, MemberId, NodeId, Offset, TopicName, TopicPartition,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::classic_client::ClassicClient;

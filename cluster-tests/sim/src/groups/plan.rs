@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_group::GroupTiming;
 use quorate_types::Assignor;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{KAFKA_GROUP, KafkaPlan};

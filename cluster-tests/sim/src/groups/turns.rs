@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_group::{Heartbeat, Leave, PartitionState};
 use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit, Tenant};
 use quorate_types::{NodeId, TopicName, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use super::calls::CallBody;
 use super::{GroupEvent, Groups, ProtocolKind, StartMode};

@@ -11,7 +11,7 @@ use quorate_metadata::{Command, LinkChange, MirrorState, Outcome};
 use quorate_record::MirrorRange;
 use quorate_replication::{CopyRange, Event, ProduceError, Produced, RequestId};
 use quorate_types::{LeaderEpoch, NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::{ms, true_time, us};

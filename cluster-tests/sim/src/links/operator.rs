@@ -9,7 +9,7 @@ use quorate_metadata::{
     MirrorState, MirrorVersion, OffsetCommit, OffsetToCommit, ResumedMirror,
 };
 use quorate_types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use crate::cluster::quorum::Delivery;
@@ -63,7 +63,7 @@ impl World {
         let bootstrap_count = rng.random_range(1..=3);
 
         LinkSettings {
-            bootstrap: bootstrap.choose_multiple(rng, bootstrap_count),
+            bootstrap: bootstrap.sample(rng, bootstrap_count),
             source_cluster_id: CLUSTER_ID.to_owned(),
             topics: vec![".*".to_owned()],
             exclude: Vec::new(),

@@ -8,7 +8,7 @@ use quorate_metadata::Outcome;
 use quorate_replication::{ProduceError, RequestId};
 use quorate_types::{CoordinatorEpoch, LinkName, NodeId, TopicId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::invariants::links::oracle::LinkOracle;
 use crate::links::plan::{LINK_SEEDS, LinkPlan};

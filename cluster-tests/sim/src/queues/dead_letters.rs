@@ -12,7 +12,7 @@ use quorate_queue::{Answer, DeadLetter, DeadLetterError, DeadLetterJob, DeadLett
 use quorate_record::{Batch, ProducerTag};
 use quorate_replication::{Event, FirstSequence, Produce, RequestId, SizeLimit};
 use quorate_types::{Acks, NodeId, Sequence, TopicPartition, TransactionKey, TransactionalId};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::environment::clock::{ms, true_time, us};
 use crate::queues::continuation::Continuation;

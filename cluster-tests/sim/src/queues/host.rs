@@ -11,7 +11,7 @@ use quorate_queue::{
     Answer, AnswerId, Dispatcher, Job, JobResult, NodeState, Notice, ReadKind, other_leaders,
 };
 use quorate_types::{MemberId, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::environment::clock::{ms, us};
 use crate::environment::network::Traffic;

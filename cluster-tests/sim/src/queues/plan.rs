@@ -8,7 +8,7 @@ use quorate_queue::BacklogLimits;
 use quorate_record::RecordHeader;
 use quorate_types::{DELIVER_AT_HEADER, GroupId, Timestamp};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::environment::clock::{has_wrong_clock, ms, true_time};
 use crate::plan::{Fault, PermanentFault, Plan};

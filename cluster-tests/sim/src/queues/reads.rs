@@ -7,7 +7,7 @@ use quorate_queue::{Chunk, ChunkCache, Source, deliverable_batches};
 use quorate_record::AbortedTransaction;
 use quorate_replication::{Event, FetchError, ReadView, Readable, RemoteData};
 use quorate_types::{Isolation, NodeId, Offset};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::queues::continuation::Continuation;
 use crate::remote::task::BlockLoad;

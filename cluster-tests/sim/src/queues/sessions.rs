@@ -9,7 +9,7 @@ use quorate_queue::{
 };
 use quorate_record::Batch;
 use quorate_types::{MemberId, NodeId, TopicName, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::invariants::queues::{DeliveredRecord, LockId};
 use crate::queues::continuation::Continuation;

@@ -16,7 +16,7 @@ use quorate_queue::{
 };
 use quorate_replication::{FetchError, OffsetPosition, TimeLookup};
 use quorate_types::{Assignor, MemberId, NodeId, Offset, TopicName, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::environment::clock::ms;
 use crate::queues::continuation::Continuation;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_queue::{AcknowledgeType, SessionEnd};
 use quorate_replication::Event;
 use quorate_types::{MemberId, NodeId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::environment::clock::{ms, us};
 use crate::invariants::queues::DeliveredRecord;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_metadata::{Command, Outcome};
 use quorate_replication::{ProposalResult, StoreError};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::{ms, us};

@@ -8,7 +8,7 @@ use quorate_metadata::{
 };
 use quorate_replication::{Event, ObjectPlan, encode_object, path_checksum};
 use quorate_types::{ClusterId, NodeId, Offset, PartitionId, RaftIndex, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::environment::clock::ms;

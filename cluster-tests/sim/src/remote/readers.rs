@@ -10,7 +10,7 @@ use quorate_replication::{
     TimeLookup,
 };
 use quorate_types::{Isolation, NodeId, Offset, Timestamp, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::checks::observation::{ConsumerRead, StepEvent};

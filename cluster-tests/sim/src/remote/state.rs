@@ -8,7 +8,7 @@ use quorate_replication::ObjectSizes;
 use quorate_types::{LeaderEpoch, NodeId, TopicPartition};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::environment::clock::ms;
 use crate::plan::Plan;

@@ -2,7 +2,7 @@
 //! under test.
 
 use bytes::Buf;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::environment::disk::{JOURNAL_BLOCK, SimDisk};

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_log::{Dir, DirFile, JournalCheckpoint, JournalFile, OpenMode, SyncRequest};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::environment::disk::{NodeDisk, SimDisk, sync_checkpoint};

@@ -6,7 +6,7 @@ use std::ops::Range;
 use quorate_metadata::MetadataImage;
 use quorate_record::{AbortedBatches, Batch};
 use quorate_types::{NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::invariants::Violation;
 use crate::world::World;

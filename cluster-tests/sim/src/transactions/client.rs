@@ -6,7 +6,7 @@ use quorate_metadata::{
 use quorate_record::{BatchBuilder, Compression, ProducerTag};
 use quorate_replication::RequestId;
 use quorate_types::{NodeId, Offset, Sequence, TransactionKey};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::oracle::{AckedRecord, Attempt, pipeline_group};

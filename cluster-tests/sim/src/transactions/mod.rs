@@ -16,7 +16,7 @@ use quorate_record::Batch;
 use quorate_replication::{ClientConnection, RequestId};
 use quorate_types::{MemberId, NodeId, Offset, TopicPartition, TransactionKey, TransactionalId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::oracle::Oracle;
 use super::plan::Plan;

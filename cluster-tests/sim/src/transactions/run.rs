@@ -6,7 +6,7 @@ use quorate_metadata::{
     AlterGroup, Command, MemberChange, MemberProfile, MemberProtocol, TransactionChange,
 };
 use quorate_types::{Assignor, MemberId, NodeId, ProducerEpoch, TransactionKey};
-use rand::Rng;
+use rand::RngExt;
 
 use super::oracle::pipeline_group;
 use super::{TransactionEvent, Transactions, init_change};

@@ -7,7 +7,7 @@ use quorate_replication::{
     RequestId,
 };
 use quorate_types::{Acks, Bug, ErrorCode, NodeId, TransactionKey, is_injected};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Answer, NodeConnection, Request, TransactionCall, TransactionEvent};
 use crate::cluster::node::ProposalPurpose;

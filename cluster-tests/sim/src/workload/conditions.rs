@@ -5,7 +5,7 @@
 
 use quorate_replication::{ProduceError, Produced, RequestId};
 use quorate_types::{Acks, NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::checks::observation::{FinalAnswer, ProduceRefusal, StepEvent};
 use crate::workload::clients::{ProduceRequest, ReportedEnd};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_log::{LogSlice, ReadError};
 use quorate_replication::{Event, FetchError, FetchPosition, ReadHistory, Readable};
 use quorate_types::{NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::checks::observation::{ConsumerRead, FinalAnswer, StepEvent};

@@ -11,7 +11,7 @@ use quorate_metadata::{
     BrokerMark, Command, MetadataImage, MoveReason, Registration, ReplicaAssignment, ReplicaChange,
 };
 use quorate_types::{NodeId, Term, Timestamp, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::cluster::node::ProposalPurpose;

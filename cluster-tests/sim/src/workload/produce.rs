@@ -8,7 +8,7 @@ use quorate_replication::{Event, FirstSequence, Produce, ProduceError, Produced,
 use quorate_types::{
     Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicPartition,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use crate::checks::observation::{AckedBatch, FinalAnswer, ProduceAck, StepEvent};
 use crate::checks::observed_batch::payload_of;

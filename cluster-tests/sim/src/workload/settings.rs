@@ -11,7 +11,7 @@ use quorate_metadata::{AlterTopic, Command, Outcome, Registration, Tenant};
 use quorate_record::Batch;
 use quorate_replication::log_options;
 use quorate_types::{NodeId, Timestamp, TopicId, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::checks::observed_batch::MAX_BATCH_BYTES;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_metadata::{AlterTopic, Command, CreateTopic, Outcome, Tenant};
 use quorate_types::{TopicId, TopicName, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::cluster::quorum::Delivery;

@@ -16,7 +16,7 @@ use cluster_tests::{MachineLock, acknowledged_after, by_tier, eventually, seed};
 use quorate_client::{Client, EventRange};
 use quorate_workload::{History, Violation, Writer, WriterOptions, check, read_all, read_from};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
 use crate::BINARY;

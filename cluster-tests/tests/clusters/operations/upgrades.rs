@@ -12,7 +12,7 @@ use quorate_proto::v1;
 use quorate_types::{NodeId, Offset, PartitionId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 

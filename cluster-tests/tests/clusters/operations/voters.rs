@@ -17,7 +17,7 @@ use quorate_types::NodeId;
 use quorate_types::words::node_list;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -176,7 +176,7 @@ async fn a_voter_that_is_killed_during_a_change_leaves_a_quorum_of_the_old_or_th
     for _ in 0..kills {
         let new = loop {
             let count = [1, 3, 3, 5][rng.random_range(0..4)];
-            let voters: Nodes = all.choose_multiple(&mut rng, count).copied().collect();
+            let voters: Nodes = all.sample(&mut rng, count).copied().collect();
             if voters != old {
                 break voters;
             }

@@ -11,7 +11,7 @@ use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{NodeId, PartitionId};
 use quorate_workload::{SentRecord, Writer};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;

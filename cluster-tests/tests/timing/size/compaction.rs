@@ -13,7 +13,7 @@ use cluster_tests::{
 use quorate_client::{Client, ProducerOptions, ProducerRecord};
 use quorate_types::{NodeId, PartitionId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 

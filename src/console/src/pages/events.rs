@@ -1,7 +1,7 @@
 //! The events page. It shows one line per *incident*, a group of events with the same cause. The line expands to the
 //! incident's individual events.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_insight::Incident;
 use quorate_types::RaftIndex;
 use quorate_types::words::{counted, sentence};
@@ -56,7 +56,7 @@ pub(crate) fn page(console: &Console, url: &PageUrl) -> Page {
     Page::new("Events", Tab::Events, regions, body)
 }
 
-fn entry(console: &Console, url: &PageUrl, incident: &Incident, is_open: bool) -> Markup {
+fn entry(console: &Console, url: &PageUrl, incident: &Incident, is_open: bool) -> Html {
     let number = incident.first.to_string();
     let link = url.with("open", (!is_open).then_some(number.as_str()));
     html! {
@@ -81,7 +81,7 @@ fn entry(console: &Console, url: &PageUrl, incident: &Incident, is_open: bool) -
 }
 
 /// Lists those events of an incident that this node still retains.
-fn events(console: &Console, incident: &Incident) -> Markup {
+fn events(console: &Console, incident: &Incident) -> Html {
     let all_events = console.insight().events();
     let events: Vec<_> = all_events
         .iter()

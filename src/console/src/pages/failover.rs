@@ -9,7 +9,7 @@ mod timeline;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::ConsoleMode;
 use quorate_metadata::{BrokerChange, EventKind, MetadataImage, Registration};
 use quorate_quorum::MissingNodes;
@@ -198,7 +198,7 @@ impl View<'_> {
         self.console.config().mode == ConsoleMode::On
     }
 
-    fn head(&self) -> Markup {
+    fn head(&self) -> Html {
         let writes = self.report.writes.as_ref();
         let last_fault = writes.and_then(|probe| probe.faults.last());
         let loss_summary = |writes: &ProbeReport| match writes.lost {
@@ -259,7 +259,7 @@ impl View<'_> {
     }
 
     /// Renders the buttons that start and stop the test writes.
-    fn writing(&self) -> Markup {
+    fn writing(&self) -> Html {
         let is_dev = self.console.failover().controls_nodes();
         html! {
             @match &self.report.writes {
@@ -284,7 +284,7 @@ impl View<'_> {
     }
 
     /// Renders a node's state, with the buttons that apply to it.
-    fn node(&self, node: NodeId) -> Markup {
+    fn node(&self, node: NodeId) -> Html {
         let process = self.report.processes.get(&node).copied();
         let is_up = self.console.insight().is_up(self.image, node);
         let (severity, word) = match (process, is_up) {
@@ -318,7 +318,7 @@ impl View<'_> {
     }
 
     /// Lists the steps of the failover that followed the fault.
-    fn steps(&self) -> Markup {
+    fn steps(&self) -> Html {
         let Some(fault) = self.fault else {
             return html! {
                 header { h2 { "What happens" } }
@@ -398,7 +398,7 @@ impl View<'_> {
     }
 
     /// Summarizes the impact on clients, and lists earlier faults.
-    fn client_impact(&self) -> Markup {
+    fn client_impact(&self) -> Html {
         let writes = self.report.writes.as_ref();
         let faults = writes.map(|probe| &probe.faults[..]).unwrap_or_default();
         let figure = |value: String, text: &str| html! { div { b { (value) } span.q { (text) } } };

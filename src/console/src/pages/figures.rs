@@ -1,6 +1,6 @@
 //! The four charts on the overview page: writes, write latency, reads and consumer lag.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_insight::{ClusterHistory, HistorySpan, IncidentKind, Quantity, current};
 use quorate_metadata::MetadataImage;
 use quorate_types::Timestamp;
@@ -40,7 +40,7 @@ pub(crate) fn span(console: &Console, url: &PageUrl) -> HistorySpan {
 }
 
 /// Renders the links that select a time range.
-pub(crate) fn ranges(url: &PageUrl, span: HistorySpan) -> Markup {
+pub(crate) fn ranges(url: &PageUrl, span: HistorySpan) -> Html {
     html! {
         span.seg role="group" aria-label="Time range" {
             @for (range, name, text) in RANGES {
@@ -75,7 +75,7 @@ fn marks(console: &Console, from: i64, to: i64) -> Vec<Mark> {
 
 /// Renders one chart with its current value. The CSS classes are `q` for muted text, `v` for the value, and `s` for the
 /// subtitle.
-fn figure(title: &str, value: &str, unit: &str, subtitle: &str, chart: &Markup) -> Markup {
+fn figure(title: &str, value: &str, unit: &str, subtitle: &str, chart: &Html) -> Html {
     html! {
         section.fig {
             h2.q { (title) }
@@ -113,7 +113,7 @@ pub(crate) fn figures(
     history: &ClusterHistory,
     latest: &ClusterHistory,
     span: HistorySpan,
-) -> Markup {
+) -> Html {
     let combined = &history.combined;
     // `combined.end` is the time of the last sample, in units of `span.step()` seconds since the Unix epoch.
     let to = (combined.end + 1) * span.step() * 1_000;
@@ -184,7 +184,7 @@ pub(crate) fn figures(
     }
 }
 
-fn missing(history: &ClusterHistory) -> Markup {
+fn missing(history: &ClusterHistory) -> Html {
     let missing = &history.missing;
     html! {
         @if !missing.is_empty() {

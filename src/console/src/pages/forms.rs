@@ -5,7 +5,7 @@ mod offsets;
 mod produce;
 mod settings;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_gateway::TopicKey;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::words::counted;
@@ -54,7 +54,7 @@ struct Change<'a> {
 }
 
 /// Renders a form with its fields and its submit button.
-fn post(form: &Form, change: &Change<'_>, content: &Markup) -> Markup {
+fn post(form: &Form, change: &Change<'_>, content: &Html) -> Html {
     let Change {
         action,
         button,
@@ -75,12 +75,12 @@ fn post(form: &Form, change: &Change<'_>, content: &Markup) -> Markup {
     }
 }
 
-fn hidden(name: &str, value: &str) -> Markup {
+fn hidden(name: &str, value: &str) -> Html {
     html! { input type="hidden" name=(name) value=(value); }
 }
 
 /// Renders the topic's name and ID as hidden fields. The ID prevents changes to a later topic with the same name.
-fn topic_fields(topic: &Topic) -> Markup {
+fn topic_fields(topic: &Topic) -> Html {
     html! {
         (hidden("topic", topic.name.as_str()))
         (hidden("id", &topic.id.to_string()))
@@ -93,12 +93,12 @@ fn find(console: &Console, name: &str) -> Result<Topic, NotFound> {
 }
 
 /// Renders the field in which the user confirms a destructive change by typing a name.
-fn confirm(form: &Form, name: &str) -> Markup {
+fn confirm(form: &Form, name: &str) -> Html {
     let input = html! { input name="confirm" value=(form.value("confirm", "")) required autocomplete="off"; };
     form.field("confirm", &format!("Type {name} to confirm"), &input)
 }
 
-fn static_page(title: String, tab: Tab, body: Markup) -> Page {
+fn static_page(title: String, tab: Tab, body: Html) -> Page {
     Page::new(title, tab, Regions::default(), body)
 }
 

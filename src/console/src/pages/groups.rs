@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::{ConsoleMode, GroupSetting};
 use quorate_group::{GroupState, partition_owners};
 use quorate_insight::{HistoryQuery, HistorySpan, Quantity, current};
@@ -41,7 +41,7 @@ fn time_lag(seconds: f32) -> String {
     }
 }
 
-fn group_state(group: &Group) -> Markup {
+fn group_state(group: &Group) -> Html {
     match GroupState::of(group) {
         GroupState::Stable => state(Severity::Good, "stable"),
         GroupState::Reconciling => state(Severity::Warning, "rebalancing"),
@@ -184,7 +184,7 @@ async fn positions(
 }
 
 /// Renders a group's partitions. If there are too many, it shows those with the highest lag.
-fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
+fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Html {
     let mut positions: Vec<_> = topics
         .iter()
         .flat_map(|(topic, positions)| positions.iter().map(move |position| (topic, position)))
@@ -228,14 +228,14 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
 }
 
 /// Renders the link to the form that resets a group's offsets in a topic, if the console allows changes.
-fn reset_link(console: &Console, id: &GroupId, topic: &TopicName) -> Markup {
+fn reset_link(console: &Console, id: &GroupId, topic: &TopicName) -> Html {
     html! { @if console.config().mode == ConsoleMode::On {
         a.act href={ "/groups/" (segment(id.as_str())) "/reset?topic=" (segment(topic.as_str())) } aria-label={ "Reset offsets in " (topic) } { "Reset offsets" }
     } }
 }
 
 /// Renders the topics that a group reads, each with its lag.
-fn list_topics(console: &Console, id: &GroupId, topics: &[(TopicName, Vec<Position>)]) -> Markup {
+fn list_topics(console: &Console, id: &GroupId, topics: &[(TopicName, Vec<Position>)]) -> Html {
     html! {
         header { h2 { "Topics" } }
         @if topics.is_empty() { p.more.q { "The group has no committed offsets." } }
@@ -260,10 +260,10 @@ fn list_topics(console: &Console, id: &GroupId, topics: &[(TopicName, Vec<Positi
 
 /// The parts of a page that differ between a consumer group and a queue.
 struct GroupView {
-    summary: Markup,
-    topics: Markup,
-    members: Markup,
-    partitions: Markup,
+    summary: Html,
+    topics: Html,
+    members: Html,
+    partitions: Html,
     partition_count: usize,
 }
 
@@ -307,7 +307,7 @@ async fn consumer_view(
 }
 
 /// Renders a sentence about the records that have expired unread in the topics that the caller may describe, if any have.
-fn expired_records(console: &Console, image: &MetadataImage, id: &GroupId) -> Markup {
+fn expired_records(console: &Console, image: &MetadataImage, id: &GroupId) -> Html {
     let offsets = image.offsets(id);
     let affected = offsets
         .iter()
@@ -321,7 +321,7 @@ fn expired_records(console: &Console, image: &MetadataImage, id: &GroupId) -> Ma
     html! { @if count > 0 { " " span.bad { (counted(count, "record has", "records have")) " expired unread." } } }
 }
 
-fn lag_chart(samples: &[f32]) -> Markup {
+fn lag_chart(samples: &[f32]) -> Html {
     // Rounded down to 10 s, so that the chart's time axis does not change with every refresh.
     let now = Timestamp::now().millis() / 10_000 * 10_000;
     html! {
@@ -344,7 +344,7 @@ fn list_settings(
     id: &GroupId,
     group: &Group,
     mut settings: Vec<(&GroupSetting, String, bool)>,
-) -> Markup {
+) -> Html {
     let total = settings.len();
     settings.retain(|(setting, _, is_set)| {
         let is_for_queues = !setting.name.starts_with("consumer.");
@@ -477,7 +477,7 @@ fn member_rows(group: &Group) -> BTreeMap<&MemberId, MemberRow<'_>> {
 }
 
 /// Renders the members, each with its protocol and its number of partitions.
-fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
+fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Html {
     let mut partitions: BTreeMap<&MemberId, usize> = BTreeMap::new();
     let positions = topics.iter().flat_map(|(_, positions)| positions);
     for owner in positions.filter_map(|position| position.member.as_ref()) {

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_auth::{Operation, Resource};
 use quorate_insight::Subject;
 use quorate_link::{GroupState, LinkDescription, MirrorDescription, PartitionDescription, Problem};
@@ -71,7 +71,7 @@ impl CopyState {
         state
     }
 
-    fn render(self) -> Markup {
+    fn render(self) -> Html {
         match self {
             Self::Failed => state(Severity::Bad, "failed"),
             Self::Interrupted => state(Severity::Warning, "interrupted"),
@@ -238,8 +238,8 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
     Ok(Page::new(name, Tab::Links, regions, body))
 }
 
-fn figures(link: &LinkDescription) -> Markup {
-    let figure = |title: &str, value: &str, unit: &str, subtitle: Markup| {
+fn figures(link: &LinkDescription) -> Html {
+    let figure = |title: &str, value: &str, unit: &str, subtitle: Html| {
         html! { section.fig {
             h2.q { (title) }
             p.v { b { (value) } " " (unit) }
@@ -275,7 +275,7 @@ fn figures(link: &LinkDescription) -> Markup {
 }
 
 /// Renders what blocks a planned promotion. It is empty if there is nothing to promote.
-fn promotion(link: &LinkDescription) -> Markup {
+fn promotion(link: &LinkDescription) -> Html {
     let blockers = link.promotion_blockers();
     let command = format!("quorate link promote {}", link.link.name);
 
@@ -329,12 +329,7 @@ fn remark(mirror: &MirrorDescription) -> String {
 }
 
 /// Renders the topics that the caller may see, with the worst state and the highest lag first.
-fn topics(
-    console: &Console,
-    image: &MetadataImage,
-    link: &LinkDescription,
-    search: &str,
-) -> Markup {
+fn topics(console: &Console, image: &MetadataImage, link: &LinkDescription, search: &str) -> Html {
     let needle = search.to_lowercase();
     let topics = console.caller().topics();
     let mut mirrors: Vec<_> = link
@@ -367,7 +362,7 @@ fn topics(
 }
 
 /// Renders the groups that the caller may see, starting with those that need attention.
-fn groups(console: &Console, link: &LinkDescription) -> Markup {
+fn groups(console: &Console, link: &LinkDescription) -> Html {
     let caller = console.caller();
     let mut groups: Vec<_> = link
         .rounds
@@ -403,7 +398,7 @@ fn groups(console: &Console, link: &LinkDescription) -> Markup {
     }
 }
 
-fn settings(link: &LinkDescription) -> Markup {
+fn settings(link: &LinkDescription) -> Html {
     let settings = &link.link.settings;
     let patterns = |patterns: &[String]| {
         html! { @if patterns.is_empty() { span.q { "none" } } @for pattern in patterns { code { (pattern) } " " } }

@@ -8,7 +8,7 @@ pub(crate) mod record;
 use std::time::Duration;
 
 use futures::future::join;
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
@@ -157,7 +157,7 @@ pub(crate) async fn page(
 }
 
 /// Renders the search form.
-fn search_form(topic: &Topic, query: &SearchQuery, has_transactions: bool) -> Markup {
+fn search_form(topic: &Topic, query: &SearchQuery, has_transactions: bool) -> Html {
     html! {
         form.ask {
             label { "Where " input name="where" value=(query.filter) placeholder="status = paid and total > 400, or any text" spellcheck="false" autocomplete="off"; }
@@ -181,7 +181,7 @@ fn search_form(topic: &Topic, query: &SearchQuery, has_transactions: bool) -> Ma
 }
 
 /// Renders the progress of the search.
-fn search_status(query: &SearchQuery, progress: &Progress, visit: Visit, url: &PageUrl) -> Markup {
+fn search_status(query: &SearchQuery, progress: &Progress, visit: Visit, url: &PageUrl) -> Html {
     let is_following = query.from == SearchStart::Now;
     let hit_count = progress.hits.len();
     let records = counted(hit_count as u64, "record", "records");
@@ -261,7 +261,7 @@ fn command(query: &SearchQuery) -> String {
     command
 }
 
-fn result_table(progress: &Progress, columns: &[String], url: &PageUrl) -> Markup {
+fn result_table(progress: &Progress, columns: &[String], url: &PageUrl) -> Html {
     let selected_position = url.get("record");
     let total = progress.hits.len();
     let row_limit = if url.get("rows") == Some("all") {

@@ -1,6 +1,6 @@
 //! The panel that lists replica moves in progress and nodes that are draining.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_insight::Drain;
 use quorate_metadata::MetadataImage;
 use quorate_types::words::{node_list, sentence, with_commas};
@@ -9,7 +9,7 @@ use crate::console::Console;
 use crate::format::{since, size};
 
 /// Renders the first `rows` moves. The panel is empty if no replica is moving and no node is draining.
-pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize) -> Markup {
+pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize) -> Html {
     let moves = console.insight().moves(image).await;
     let mut lines = moves.summary();
     lines.extend(console.insight().drains(image).iter().map(Drain::summary));

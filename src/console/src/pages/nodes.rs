@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::{KEYS, SettingDefinition, SettingValue};
 use quorate_insight::{Disk, NodeReport, Storage, Subject};
 use quorate_metadata::{Broker, BrokerMark, BrokerState, MetadataImage};
@@ -58,7 +58,7 @@ pub(crate) async fn list(console: &Console) -> Page {
 }
 
 /// Renders a node's state. For a node that is down, it includes for how long.
-fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Markup {
+fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Html {
     let observed_state = console.insight().state_of(broker);
     // The last event tells how long the node has been down only if the metadata already has the observed state.
     let downtime = match image.broker_history(broker.node).pop() {
@@ -79,7 +79,7 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
 }
 
 /// Renders the disk usage as a bar and as text.
-fn disk(storage: &Storage, full_in: Option<Duration>) -> Markup {
+fn disk(storage: &Storage, full_in: Option<Duration>) -> Html {
     let used = storage.size.saturating_sub(storage.free);
     let width = (used * BAR_WIDTH)
         .checked_div(storage.size)
@@ -103,7 +103,7 @@ fn full_in(reports: &Reports, node: NodeId) -> Option<Duration> {
 }
 
 /// Renders the table of all nodes. In a large cluster, those that are down come first.
-pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports) -> Markup {
+pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports) -> Html {
     let counts = console.insight().counts(image);
     let controller = console.insight().controller();
     let mut brokers: Vec<&Broker> = image.brokers().values().collect();
@@ -144,7 +144,7 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
     }
 }
 
-fn quorum_table(quorum: &QuorumDescription) -> Markup {
+fn quorum_table(quorum: &QuorumDescription) -> Html {
     let newest = quorum.last_log.unwrap_or_default().get();
     let row = |member: &QuorumMember, is_voter: bool| {
         let is_leader = quorum.leader == Some(member.id);
@@ -216,10 +216,10 @@ pub(crate) async fn page(console: &Console, node: &str, url: &PageUrl) -> Result
     Ok(Page::new(format!("Node {node}"), Tab::Nodes, regions, body))
 }
 
-fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Reports) -> Markup {
+fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Reports) -> Html {
     let counts = console.insight().counts(image).node(broker.node);
     let report = reports.get(&broker.node);
-    let row = |name: &str, value: Markup| html! { tr { td.q { (name) } td { (value) } } };
+    let row = |name: &str, value: Html| html! { tr { td.q { (name) } td { (value) } } };
 
     html! {
         header { h2 { "Details" } }
@@ -249,7 +249,7 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
 }
 
 /// Renders a node's explicit settings with their sources. With `?settings=all`, it also lists the defaults.
-fn settings(settings: &BTreeMap<String, SettingValue>, url: &PageUrl) -> Markup {
+fn settings(settings: &BTreeMap<String, SettingValue>, url: &PageUrl) -> Html {
     let shows_all = url.get("settings") == Some("all");
     let is_shown =
         |key: &&SettingDefinition| settings.contains_key(key.name) || (shows_all && !key.hidden);
@@ -287,7 +287,7 @@ fn settings(settings: &BTreeMap<String, SettingValue>, url: &PageUrl) -> Markup 
 }
 
 /// Renders the recent incidents (groups of events with one cause) of a node or a topic.
-pub(crate) fn history(console: &Console, subject: &Subject) -> Markup {
+pub(crate) fn history(console: &Console, subject: &Subject) -> Html {
     let incidents = console.insight().incidents().lock();
     let subject_incidents = incidents
         .newest_first()

@@ -1,6 +1,6 @@
 //! The overview page, which shows whether all partitions are available and what needs attention.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_insight::{ClusterHistory, Finding, HistoryQuery, HistorySpan, Severity, Subject};
 use quorate_metadata::MetadataImage;
 use quorate_types::words::counted;
@@ -60,12 +60,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
 }
 
 /// Renders the summary at the top of the page. Screen readers announce it when it changes (console U7).
-fn verdict(
-    console: &Console,
-    image: &MetadataImage,
-    findings: &[Finding],
-    actions: &Markup,
-) -> Markup {
+fn verdict(console: &Console, image: &MetadataImage, findings: &[Finding], actions: &Html) -> Html {
     let counts = console.insight().counts(image).all;
     let partitions = |count: u32| counted(count.into(), "partition", "partitions");
     // Findings are the cluster's current problems, worst first.
@@ -101,14 +96,14 @@ fn verdict(
     )
 }
 
-fn busiest(console: &Console, rows: &[TopicRow], history: &ClusterHistory) -> Markup {
+fn busiest(console: &Console, rows: &[TopicRow], history: &ClusterHistory) -> Html {
     html! {
         header { h2 { "Busiest topics" } a.r href="/topics" { "All topics" } }
         (topics::table(console, rows, Columns::Hour(history)))
     }
 }
 
-fn recent(console: &Console) -> Markup {
+fn recent(console: &Console) -> Html {
     let incidents = console.insight().incidents().lock();
     html! {
         header { h2 { "Recent events" } a.r href="/events" { "All events" } }

@@ -1,7 +1,7 @@
 //! Components that several pages share: findings (current problems of the cluster), incidents (groups of past events
 //! with one cause) and the outage banner.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::ConsoleMode;
 use quorate_insight::{Finding, Incident, Subject};
 use quorate_quorum::MissingNodes;
@@ -43,12 +43,12 @@ pub(crate) fn truncate_name(text: &str, subject: &Subject) -> String {
 }
 
 /// Renders the word that follows the name of a group in a list if the group is a queue.
-pub(crate) fn queue_mark(is_queue: bool) -> Markup {
+pub(crate) fn queue_mark(is_queue: bool) -> Html {
     html! { @if is_queue { " " span.q { "(queue)" } } }
 }
 
 /// Renders findings, each with its start time, its cause and advice.
-pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
+pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Html {
     let may_act = console.config().mode == ConsoleMode::On;
     html! {
         @if !findings.is_empty() {
@@ -89,7 +89,7 @@ pub(crate) fn start_button(
     console: &Console,
     report: &FailoverReport,
     missing: &MissingNodes,
-) -> Markup {
+) -> Html {
     if console.config().mode != ConsoleMode::On {
         return html! {};
     }
@@ -112,7 +112,7 @@ pub(crate) fn start_button(
 }
 
 /// Like [`start_button`], but first fetches the current state of the processes.
-pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> Markup {
+pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> Html {
     if !console.failover().controls_nodes() {
         return html! {};
     }
@@ -122,7 +122,7 @@ pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> 
 
 /// Renders a banner if too few nodes are up to accept writes, or if this node's cluster ID conflicts with that of the
 /// other configured controllers.
-pub(crate) async fn outage(console: &Console) -> Markup {
+pub(crate) async fn outage(console: &Console) -> Html {
     let Some(headline) = console.insight().outage_headline() else {
         return html! {};
     };
@@ -141,7 +141,7 @@ pub(crate) async fn outage(console: &Console) -> Markup {
 }
 
 /// Renders one incident with its cause and its consequences.
-pub(crate) fn incident(incident: &Incident) -> Markup {
+pub(crate) fn incident(incident: &Incident) -> Html {
     let link = subject_link(&incident.subject);
     html! {
         li {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
 use quorate_metadata::Topic;
@@ -159,7 +159,7 @@ fn position(age: f32) -> f32 {
     (WIDTH - MARGIN - share * (WIDTH - 2.0 * MARGIN)).round()
 }
 
-fn shape(index: usize, x: f32) -> Markup {
+fn shape(index: usize, x: f32) -> Html {
     match index {
         0 => html! { circle.f cx=(x) cy="11" r="4.5" {} },
         1 => html! { circle.o cx=(x) cy="11" r="4" {} },
@@ -178,7 +178,7 @@ pub(super) fn should_draw(readers: &[Reader]) -> bool {
 }
 
 /// Renders the legend that maps marker shapes to groups.
-pub(super) fn legend(readers: &[Reader]) -> Markup {
+pub(super) fn legend(readers: &[Reader]) -> Html {
     html! {
         @if should_draw(readers) { span.legend {
             "Oldest unread record of"
@@ -191,7 +191,7 @@ pub(super) fn legend(readers: &[Reader]) -> Markup {
 }
 
 /// Renders the column header with the scale.
-pub(super) fn scale() -> Markup {
+pub(super) fn scale() -> Html {
     html! { th.age { svg width=(WIDTH) height="16" role="img" aria-label="Age of the oldest unread record" {
         @for (age, text) in [(MAX_AGE_SECONDS, "1 d"), (3_600.0, "1 h"), (60.0, "1 min"), (1.0, "now")] {
             text x=(position(age)) y="12" { (text) }
@@ -200,7 +200,7 @@ pub(super) fn scale() -> Markup {
 }
 
 /// Renders the time lag of the groups in one partition.
-pub(super) fn axis(readers: &[Reader], number: PartitionId) -> Markup {
+pub(super) fn axis(readers: &[Reader], number: PartitionId) -> Html {
     let ages = drawn(readers).filter_map(|(index, reader)| {
         let age = *reader.ages.get(&number)?;
         Some((index, reader, age))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_auth::{Mode, Security, SecurityReport};
 use quorate_insight::NodeReport;
 use quorate_types::NodeId;
@@ -43,7 +43,7 @@ pub(crate) async fn page(console: &Console) -> Page {
     Page::new("Security", Tab::Security, regions, body)
 }
 
-fn table(title: &str, headings: &[&str], rows: Vec<Markup>, empty_text: &str) -> Markup {
+fn table(title: &str, headings: &[&str], rows: Vec<Html>, empty_text: &str) -> Html {
     html! {
         header { h2 { (title) } }
         @if rows.is_empty() { p.more.q { (with_code(empty_text)) } } @else {
@@ -56,7 +56,7 @@ fn table(title: &str, headings: &[&str], rows: Vec<Markup>, empty_text: &str) ->
     }
 }
 
-fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Html {
     let is_responding = |other: NodeId| nodes.iter().any(|(node, _)| *node == other);
     let rows = nodes.iter().map(|(node, report)| {
         // A node that is down cannot be reached either, but that is not a certificate problem.
@@ -86,7 +86,7 @@ fn day(millis: i64) -> String {
     date.format("%Y-%m-%d").to_string()
 }
 
-fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Html {
     let mut last_seen = BTreeMap::new();
     for refusal in nodes.iter().flat_map(|(_, report)| &report.refusals) {
         let last = last_seen
@@ -112,7 +112,7 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
     )
 }
 
-fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+fn callers(nodes: &[(NodeId, SecurityReport)]) -> Html {
     let mut methods = BTreeMap::new();
     for client in nodes.iter().flat_map(|(_, report)| &report.clients) {
         methods.insert(
@@ -132,7 +132,7 @@ fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
     )
 }
 
-fn permissions(security: &Security) -> Markup {
+fn permissions(security: &Security) -> Html {
     let super_users = security.users.iter().filter(|(_, user)| user.is_super);
     let rules = super_users
         .map(|(name, _)| format!("{name} is a super user"))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_auth::Operation;
 use quorate_broker::{LogDescription, RemoteLogDescription};
 use quorate_config::{SettingSource, TopicValue};
@@ -211,7 +211,7 @@ fn listed_partitions(image: &MetadataImage, topic: &Topic) -> Vec<PartitionId> {
 }
 
 impl TopicView<'_> {
-    fn partitions(&self, console: &Console) -> Markup {
+    fn partitions(&self, console: &Console) -> Html {
         let has_columns = self.nodes.len() <= MAX_COLUMNS;
         let has_readers = readers::should_draw(&self.readers);
         let replica_columns = if has_columns { self.nodes.len() } else { 1 };
@@ -258,7 +258,7 @@ impl TopicView<'_> {
         }
     }
 
-    fn row(&self, row: &PartitionRow, is_open: bool, has_columns: bool) -> Markup {
+    fn row(&self, row: &PartitionRow, is_open: bool, has_columns: bool) -> Html {
         let registration = &row.registration;
         let number = row.number.to_string();
         let link = self.url.with("open", (!is_open).then_some(number.as_str()));
@@ -294,7 +294,7 @@ impl TopicView<'_> {
     }
 
     /// Renders the size of a partition's remote log, and the size and age of the records that wait for their upload.
-    fn remote_cells(&self, remote: Option<RemoteLogDescription>) -> Markup {
+    fn remote_cells(&self, remote: Option<RemoteLogDescription>) -> Html {
         html! { @if self.topic.settings.remote_storage {
             @match remote {
                 Some(remote) => {
@@ -313,7 +313,7 @@ impl TopicView<'_> {
     }
 
     /// Renders the explanation of a partition's state, with the events that led to it.
-    fn explain(&self, insight: &Insight, row: &PartitionRow) -> Markup {
+    fn explain(&self, insight: &Insight, row: &PartitionRow) -> Html {
         let explanation = Explanation::of(insight, self.image, self.topic, row.number);
         let history = self
             .image
@@ -351,7 +351,7 @@ impl TopicView<'_> {
     }
 
     /// Renders the groups that have committed offsets in the topic, with their lag.
-    fn groups(&self) -> Markup {
+    fn groups(&self) -> Html {
         // The total would be too low if a partition is not listed or its leader has not responded.
         let rows_with_log = self.rows.iter().filter(|row| row.log.is_some());
         let is_complete = rows_with_log.count() == self.topic.partitions as usize;
@@ -382,7 +382,7 @@ impl TopicView<'_> {
     }
 
     /// Renders the settings that are set explicitly, followed by those that are always shown.
-    fn settings(&self) -> Markup {
+    fn settings(&self) -> Html {
         let defaults = self.image.topic_defaults();
         let mut settings = defaults.effective(&self.topic.config);
         let total = settings.len();

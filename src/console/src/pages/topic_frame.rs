@@ -1,6 +1,6 @@
 //! The header that all pages of a topic share.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::ConsoleMode;
 use quorate_metadata::Topic;
 use quorate_types::words::counted;
@@ -23,7 +23,7 @@ pub(crate) enum TopicTab {
 }
 
 /// Renders the topic's name, its state, and the links to its other pages.
-pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
+pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Html {
     let image = console.caller().metadata();
     let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
     let replicas = first.map_or(0, |partition| partition.replication_factor());

@@ -1,6 +1,6 @@
 //! The list of topics, and the page that finds topics, groups, nodes and pages by name.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::ConsoleMode;
 use quorate_insight::{ClusterHistory, HistoryQuery, PartitionCounts, Quantity};
 use quorate_metadata::{MetadataImage, Topic};
@@ -139,7 +139,7 @@ pub(crate) fn sorted(
 }
 
 /// Renders the worst state among a topic's partitions.
-pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
+pub(crate) fn partitions_state(counts: &PartitionCounts) -> Html {
     let format_count = |count: u32| with_commas(count.into());
     match counts {
         counts if counts.offline > 0 => state(
@@ -159,7 +159,7 @@ pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
 }
 
 /// Renders the column headers for [`ORDERS`], each as a link that sorts the list.
-fn titles(url: &PageUrl) -> Markup {
+fn titles(url: &PageUrl) -> Html {
     let sorted_by = url.get("sort").unwrap_or(DEFAULT_ORDER);
     html! { @for (name, title, _) in ORDERS {
         th.n aria-sort=[(name == sorted_by).then_some("descending")] {
@@ -169,7 +169,7 @@ fn titles(url: &PageUrl) -> Markup {
 }
 
 /// Renders a table of topics.
-pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) -> Markup {
+pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) -> Html {
     if rows.is_empty() {
         let may_create = console.config().mode == ConsoleMode::On && console.shows_cluster();
         return html! { p.more.q { "No topics. " @if may_create { a href="/create-topic" { "Create a topic" } } } };

@@ -118,7 +118,7 @@ fn spawn(link: &Link, task: impl Future<Output = ()> + Send + 'static) -> AbortO
 }
 
 fn spawn_fetcher(link: &Link, fetcher: Arc<Fetcher>) -> AbortOnDropHandle<()> {
-    spawn(link, async move { match fetcher.run().await {} })
+    spawn(link, async move { fetcher.run().await })
 }
 
 fn spawn_coordinator(

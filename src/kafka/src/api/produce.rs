@@ -392,6 +392,7 @@ struct BatchFailure {
     invalid_records: Vec<InvalidRecord>,
 }
 
+#[expect(clippy::result_large_err, reason = "the result is moved only once")]
 async fn wait_for_batch(mut started: Box<StartedProduce>) -> PartitionResult {
     let mut invalid_records = started.take_invalid_records();
 

@@ -46,8 +46,9 @@ impl PartitionFiles {
             |name: &str| read_or_report(dir, &format!("{folder}/{name}"), &mut ignored_findings);
 
         let positions_file = read(CHECKPOINT_FILE).unwrap_or_default();
-        let positions = positions_file
-            .chunks_exact(POSITIONS_LEN)
+        let (records, _) = positions_file.as_chunks::<POSITIONS_LEN>();
+        let positions = records
+            .iter()
             .enumerate()
             .filter_map(|(index, record)| {
                 let positions = Positions::decode(record)?;

@@ -62,9 +62,8 @@ impl Positions {
 
     /// The last intact record of a `checkpoint` file.
     pub(crate) fn last_of(file: &[u8]) -> Option<Self> {
-        file.chunks_exact(POSITIONS_LEN)
-            .rev()
-            .find_map(Self::decode)
+        let (records, _) = file.as_chunks::<POSITIONS_LEN>();
+        records.iter().rev().find_map(|record| Self::decode(record))
     }
 
     /// Whether a `checkpoint` file has a record that is not intact. A power loss can preserve the file's length without

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_metadata::{Command, CreateTopic, MetadataImage, Outcome, Tenant};
 use quorate_types::{BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, TopicId, TopicName};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::TEST_TIMEOUT;
 use super::brokers::{Member, registration};

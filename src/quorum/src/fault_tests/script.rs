@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_types::DirectoryId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 

@@ -14,7 +14,7 @@ use quorate_types::NodeId;
 use quorate_types::words::node_list;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -210,7 +210,7 @@ impl Script {
         let all: Vec<NodeId> = self.voters.iter().map(|member| member.node).collect();
         let new = loop {
             let count = [1, 3, 3, 5][rng.random_range(0..4)];
-            let nodes: Nodes = all.choose_multiple(rng, count).copied().collect();
+            let nodes: Nodes = all.sample(rng, count).copied().collect();
             if nodes != old {
                 break nodes;
             }

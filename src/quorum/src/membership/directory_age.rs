@@ -33,7 +33,7 @@ impl DirectoryAge {
         let update = |current| (current != DECLARED_NEWEST).then_some(seen.get());
         let _declared_newest = self
             .seen
-            .fetch_update(Ordering::Release, Ordering::Acquire, update);
+            .try_update(Ordering::Release, Ordering::Acquire, update);
     }
 
     /// Treats the directory as an older copy from now on. Only the first reason is kept.

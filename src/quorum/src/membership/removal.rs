@@ -108,7 +108,7 @@ impl Removals {
     /// Drops removed observers and replaced disks from the quorum once [`GRACE_PERIOD`] has passed.
     pub(crate) async fn drop_observers(&mut self, core: &Core) {
         let metrics = core.metrics();
-        let observers = metrics.membership_config.membership().learner_ids();
+        let observers = metrics.membership_config.membership().non_write_voter_ids();
         let removed: BTreeSet<_> = observers
             .filter(|id| {
                 refuse_removed(core, *id).is_err() || is_replaced_disk(core, &metrics, *id)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use openraft::errors::RaftError;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{StreamAppendError, StreamAppendResult};
 use openraft::{ChangeMembers, Snapshot};
 use quorate_macros::boxed_methods;
 use quorate_metadata::MAX_SNAPSHOT_BYTES;
@@ -204,7 +204,7 @@ impl RaftService {
         let membership = self.core.metrics().membership_config;
         let outdated: BTreeSet<RaftId> = membership
             .membership()
-            .learner_ids()
+            .non_write_voter_ids()
             .filter(|other| other.node == id.node && *other != id)
             .collect();
         if outdated.is_empty() {
@@ -258,7 +258,6 @@ impl RaftService {
         let matched = request.receiver_matched;
         let payload = self.check_request(request).await?;
         let append = codec::decode_append(payload).map_err(unreadable)?;
-        let previous = append.prev_log_id.map(|id| id.index);
         let response = self
             .core
             .raft
@@ -266,8 +265,9 @@ impl RaftService {
             .await
             .map_err(raft_stopped)?;
 
-        if let (AppendEntriesResponse::Conflict, Some(missing)) = (&response, previous) {
-            self.core.peers.refuse_lost_entry(missing, matched)?;
+        let response: StreamAppendResult<TypeConfig> = response.map_err(Into::into);
+        if let Err(StreamAppendError::Conflict(missing)) = &response {
+            self.core.peers.refuse_lost_entry(missing.index, matched)?;
         }
         Ok(reply(&response).into_inner())
     }

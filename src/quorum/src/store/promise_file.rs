@@ -107,9 +107,10 @@ impl PromiseFile {
         if let Some((position, why)) = find_damage(&bytes) {
             tracing::warn!(file = %path.display(), position, why, "using the other copy");
         }
-        let newest = bytes
-            .chunks_exact(RECORD_BYTES)
-            .filter_map(decode)
+        let (records, _) = bytes.as_chunks::<RECORD_BYTES>();
+        let newest = records
+            .iter()
+            .filter_map(|record| decode(record))
             .max_by_key(|(number, _)| *number);
         match newest {
             Some((_, promise)) => Ok(Some(promise)),

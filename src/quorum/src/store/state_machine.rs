@@ -99,7 +99,7 @@ impl StateMachine {
     pub(crate) fn apply_entry(
         &mut self,
         id: RaftLogId,
-        payload: EntryPayload<crate::ids::Proposal, crate::ids::RaftId, crate::ids::Peer>,
+        payload: EntryPayload<crate::ids::Proposal, crate::ids::Membership>,
         events: &mut Vec<ClusterEvent>,
     ) -> io::Result<Reply> {
         let mut reply = Reply::default();

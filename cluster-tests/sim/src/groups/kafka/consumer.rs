@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_types::{Assignor, MemberId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::classic_protocol::ClassicProtocol;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_group::Leave;
 use quorate_metadata::Shard;
 use quorate_types::{Term, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::ProtocolKind;

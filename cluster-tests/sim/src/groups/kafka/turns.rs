@@ -3,7 +3,7 @@
 use quorate_group::{ClassicAnswer, ClassicRequest, GroupError, Leave, PartialHeartbeat};
 use quorate_metadata::{Committer, OffsetToCommit};
 use quorate_types::{ErrorCode, NodeId, Offset, TopicPartition};
-use rand::Rng;
+use rand::RngExt;
 
 use super::consumer::{ClientProtocol, Connection, Consumer, PendingRequest, ProtocolKind};
 use crate::environment::clock::{ms, us};

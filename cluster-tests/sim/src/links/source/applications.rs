@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_types::{GroupId, TopicName};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::links::source::batch::{BatchKind, ModelBatch};
 use crate::links::source::cluster::{Application, Source};

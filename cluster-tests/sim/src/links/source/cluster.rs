@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_link::SourceOffset;
 use quorate_metadata::{Mirror, Topic};
 use quorate_types::{Endpoint, GroupId, NodeId, TopicName};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_types::{GroupId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::links::plan::SourceFault;

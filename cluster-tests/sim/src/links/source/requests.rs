@@ -9,7 +9,7 @@ use quorate_link::{
 };
 use quorate_record::HEADER_LEN;
 use quorate_types::{Endpoint, GroupId, LeaderEpoch, NodeId, Offset, PartitionId, TopicName};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::links::source::cluster::{CLUSTER_ID, Layout, Leadership, Source, address_of};
 use crate::links::source::history::{PartitionKey, TopicIndex, source_topic_id};

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_metadata::Registration;
 use quorate_types::{NodeId, PartitionId};
 
@@ -78,7 +78,7 @@ fn longest_pause(times: &[u64], fault: u64, now: u64) -> Option<(u64, u64)> {
 }
 
 impl View<'_> {
-    pub(super) fn diagram(&self, url: &PageUrl, has_fault: bool) -> Markup {
+    pub(super) fn diagram(&self, url: &PageUrl, has_fault: bool) -> Html {
         let writes = self.report.writes.as_ref();
         let longest = self
             .fault
@@ -122,7 +122,7 @@ impl View<'_> {
         }
     }
 
-    fn axis(&self, span: Span) -> Markup {
+    fn axis(&self, span: Span) -> Html {
         let writes = self.report.writes.as_ref();
         let has_ended = writes.is_some_and(|probe| probe.has_ended);
         let after = |percent: u64| ms(span.length * (percent - PERCENT_BEFORE) / 100);
@@ -151,7 +151,7 @@ impl View<'_> {
         }
     }
 
-    fn row(&self, number: PartitionId, registration: &Registration, span: Span) -> Markup {
+    fn row(&self, number: PartitionId, registration: &Registration, span: Span) -> Html {
         let leader_change = self.leader_changes.get(&number);
         html! {
             tr.moved[leader_change.is_some()] {
@@ -163,7 +163,7 @@ impl View<'_> {
     }
 
     /// Draws a partition's replicas in the columns of their nodes, with an arrow from the old leader to the new one.
-    fn leaders(&self, number: PartitionId, registration: &Registration) -> Markup {
+    fn leaders(&self, number: PartitionId, registration: &Registration) -> Html {
         let column = |node: NodeId| self.nodes.iter().position(|other| *other == node);
         let center = |column: usize| column * COLUMN_WIDTH + COLUMN_WIDTH / 2;
 
@@ -218,7 +218,7 @@ impl View<'_> {
         }
     }
 
-    fn writes(&self, number: PartitionId, span: Span) -> Markup {
+    fn writes(&self, number: PartitionId, span: Span) -> Html {
         let index = number.get() as usize;
         let Some(writes) = &self.report.writes else {
             return html! {};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::{ConsoleMode, GroupSetting, GroupSettings};
 use quorate_types::GroupId;
 use quorate_types::words::sentence;
@@ -53,7 +53,7 @@ pub(in crate::pages) fn table(
     console: &Console,
     id: &GroupId,
     settings: &[(&GroupSetting, String, bool)],
-) -> Markup {
+) -> Html {
     let node = console.caller().groups().node_settings();
     let may_change = console.config().mode == ConsoleMode::On;
 
@@ -79,7 +79,7 @@ fn change(
     value: &str,
     url: &PageUrl,
     form: &Form,
-) -> Markup {
+) -> Html {
     let ask = |form: &Form| value_form(setting.name, &setting.kind, setting.help, value, form);
     // An empty value is a value too: it removes the dead-letter topic.
     if !url.has("to") {

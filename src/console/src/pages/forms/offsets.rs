@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_group::OffsetTarget;
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::words::{counted, with_commas};
@@ -42,7 +42,7 @@ const DELETIONS: [Choice; 3] = [
 ];
 
 /// Renders the form that asks for the target offset.
-fn target_form(form: &Form, label: &str, choices: &[Choice], fields: &Markup) -> Markup {
+fn target_form(form: &Form, label: &str, choices: &[Choice], fields: &Html) -> Html {
     let selection = form.get("to").unwrap_or(choices[0].0);
     html! { section.panel { form.change {
         (fields)
@@ -63,7 +63,7 @@ fn target_form(form: &Form, label: &str, choices: &[Choice], fields: &Markup) ->
 }
 
 /// Renders the hidden fields that submit the same target when the user accepts the preview.
-fn target_fields(form: &Form, target: OffsetTarget) -> Markup {
+fn target_fields(form: &Form, target: OffsetTarget) -> Html {
     html! {
         (hidden("to", form.get("to").unwrap_or_default()))
         (hidden("value", &format_target(target)))
@@ -72,7 +72,7 @@ fn target_fields(form: &Form, target: OffsetTarget) -> Markup {
 }
 
 /// Renders the change in each partition. If there are too many, it shows those that affect the most records.
-fn change_table(mut changes: Vec<OffsetChange>, from: &str, to: &str) -> Markup {
+fn change_table(mut changes: Vec<OffsetChange>, from: &str, to: &str) -> Html {
     let total = changes.len();
     if total > MAX_ROWS {
         changes
@@ -125,7 +125,7 @@ fn group(image: &MetadataImage, name: &str) -> Result<GroupId, NotFound> {
 }
 
 /// Describes what a reset does to the records of a consumer group.
-fn reset_effect(changes: &[OffsetChange]) -> Markup {
+fn reset_effect(changes: &[OffsetChange]) -> Html {
     let records = |count: fn(&OffsetChange) -> u64| changes.iter().map(count).sum();
     let reread_count = records(|change| change.from.get().saturating_sub(change.to.get()));
     let skip_count = records(|change| change.to.get().saturating_sub(change.from.get()));

@@ -3,7 +3,7 @@
 //! Browsers change what a text field contains: they replace NUL, rewrite line breaks, and cannot tell null from empty. A
 //! record that would not survive that is edited as JSON instead, in the format of `quorate consume --format json`.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_metadata::Topic;
 use quorate_record::{InputRecord, Record, RecordHeader, put_record};
 use serde_json::Map;
@@ -74,7 +74,7 @@ impl<'a> TextFields<'a> {
         })
     }
 
-    fn render(&self, form: &Form) -> Markup {
+    fn render(&self, form: &Form) -> Html {
         let is_tombstone = self.is_tombstone || form.get("deletes").is_some();
         // HTML drops a line break that directly follows `<textarea>`, which must not be the value's own.
         html! {
@@ -102,7 +102,7 @@ fn as_json(record: &Record) -> String {
     format!("{:#}", serde_json::Value::Object(object))
 }
 
-fn json_field(form: &Form, json: &str) -> Markup {
+fn json_field(form: &Form, json: &str) -> Html {
     html! {
         p.q {
             "Text fields would change this record's bytes, so it is shown as JSON. Bytes that are not UTF-8 are in "

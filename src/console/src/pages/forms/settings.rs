@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_config::{ConsoleMode, SettingSource, TopicSetting, TopicSettings, TopicValue};
 use quorate_metadata::Topic;
 use quorate_types::words::sentence;
@@ -110,13 +110,7 @@ fn to_input(kind: &TopicValue, value: &str) -> String {
 }
 
 /// Asks for a new value, or previews the change if the URL contains a valid one.
-fn change(
-    topic: &Topic,
-    setting: &TopicSetting,
-    value: &str,
-    url: &PageUrl,
-    form: &Form,
-) -> Markup {
+fn change(topic: &Topic, setting: &TopicSetting, value: &str, url: &PageUrl, form: &Form) -> Html {
     let kind = unit_of(setting.name, &setting.kind);
     let ask = |form: &Form| value_form(setting.name, kind, setting.help, value, form);
     let Some(text) = url.get("to") else {
@@ -141,7 +135,7 @@ pub(super) fn value_form(
     help: &str,
     value: &str,
     form: &Form,
-) -> Markup {
+) -> Html {
     let label = match kind {
         TopicValue::Millis(_) | TopicValue::MaxMillis => "New value, such as 90s, 12h or 7d",
         TopicValue::Bytes(_) | TopicValue::MaxBytes => "New value, such as 64KiB, 500MiB or 1GiB",
@@ -168,7 +162,7 @@ pub(super) fn value_form(
 }
 
 /// Renders the current and the new value of a topic or group setting, with the hidden fields that submit them.
-pub(super) fn comparison(name: &str, kind: &TopicValue, from: &str, to: &str) -> Markup {
+pub(super) fn comparison(name: &str, kind: &TopicValue, from: &str, to: &str) -> Html {
     let with_unit = |value: &str| {
         let text = setting_value(name, kind, value);
         if text == value || value.is_empty() {
@@ -191,7 +185,7 @@ pub(super) fn comparison(name: &str, kind: &TopicValue, from: &str, to: &str) ->
 }
 
 /// Renders the preview of a changed setting, with the button that applies it.
-fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &Form) -> Markup {
+fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &Form) -> Html {
     let name = &topic.name;
     let fields = html! {
         (topic_fields(topic))

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_metadata::{Group, MetadataImage};
 use quorate_queue::QueueStatus;
 use quorate_types::words::{counted, with_commas};
@@ -116,12 +116,12 @@ pub(super) async fn view(
     }
 }
 
-fn count_headings() -> Markup {
+fn count_headings() -> Html {
     html! { @for (heading, explanation, _) in COLUMNS { th.n title=(explanation) { (heading) } } }
 }
 
 /// Renders the sums over the partitions whose leaders have responded.
-fn count_cells(partitions: &[QueuePartition<'_>]) -> Markup {
+fn count_cells(partitions: &[QueuePartition<'_>]) -> Html {
     let statuses = partitions.iter().flat_map(|partition| &partition.status);
     let is_known = statuses.clone().next().is_some();
 
@@ -131,7 +131,7 @@ fn count_cells(partitions: &[QueuePartition<'_>]) -> Markup {
     } }
 }
 
-fn list_topics(console: &Console, id: &GroupId, partitions: &[QueuePartition<'_>]) -> Markup {
+fn list_topics(console: &Console, id: &GroupId, partitions: &[QueuePartition<'_>]) -> Html {
     let topics: Vec<_> = partitions.chunk_by(|a, b| a.topic == b.topic).collect();
 
     html! {
@@ -177,7 +177,7 @@ fn listed<'a, 'b>(partitions: &'a [QueuePartition<'b>]) -> Vec<&'a QueuePartitio
     listed
 }
 
-fn list_partitions(partitions: &[QueuePartition<'_>]) -> Markup {
+fn list_partitions(partitions: &[QueuePartition<'_>]) -> Html {
     let listed = listed(partitions);
 
     html! {
@@ -207,7 +207,7 @@ fn list_partitions(partitions: &[QueuePartition<'_>]) -> Markup {
     }
 }
 
-fn list_workers(group: &Group) -> Markup {
+fn list_workers(group: &Group) -> Html {
     let workers = member_rows(group);
 
     html! {

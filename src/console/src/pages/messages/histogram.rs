@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_broker::LogDescription;
 use quorate_gateway::{PartitionMetadata, TopicKey};
 use quorate_types::words::counted;
@@ -51,17 +51,13 @@ async fn count(
 
 /// Renders the histogram of the partitions that a query selects. Each bar links to the records before its end. Returns
 /// `None` if there are too many partitions, if the timestamps span no usable range, or if a leader is slow.
-pub(super) async fn render(
-    console: &Console,
-    query: &SearchQuery,
-    url: &PageUrl,
-) -> Option<Markup> {
+pub(super) async fn render(console: &Console, query: &SearchQuery, url: &PageUrl) -> Option<Html> {
     timeout(TIMEOUT, count_all(console, query, url))
         .await
         .ok()?
 }
 
-async fn count_all(console: &Console, query: &SearchQuery, url: &PageUrl) -> Option<Markup> {
+async fn count_all(console: &Console, query: &SearchQuery, url: &PageUrl) -> Option<Html> {
     let caller = console.caller();
     let topic = caller
         .topics()
@@ -112,7 +108,7 @@ async fn count_all(console: &Console, query: &SearchQuery, url: &PageUrl) -> Opt
     ))
 }
 
-fn draw(totals: &[u64], edges: &[Timestamp], url: &PageUrl) -> Markup {
+fn draw(totals: &[u64], edges: &[Timestamp], url: &PageUrl) -> Html {
     let max_total = totals.iter().copied().max().unwrap_or_default().max(1);
     let width = totals.len() as u64 * BAR_WIDTH;
     let oldest = edges[0];

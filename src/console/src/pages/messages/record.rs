@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use quorate_metadata::Topic;
 use quorate_record::Record;
 use quorate_types::words::with_commas;
@@ -154,7 +154,7 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
 }
 
 /// Renders the record that the URL selects, if any.
-pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) -> Option<Markup> {
+pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) -> Option<Html> {
     let text = url.get("record")?;
     let (partition, offset) = parse_position(text)?;
     let close = html! { a.btn href=(url.with("record", None)) aria-label="Close" { "×" } };

@@ -338,7 +338,7 @@ async fn stage(
         .with_producer_epoch(key.1)
         .with_group_id(group())
         .with_member_id(text(committer.0))
-        .with_generation_id(committer.1)
+        .with_generation_id_or_member_epoch(committer.1)
         .with_topics(vec![topic]);
     client.call(5, &request).await.topics[0].partitions[0].error_code
 }

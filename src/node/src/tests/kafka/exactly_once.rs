@@ -106,7 +106,7 @@ async fn a_transaction_commits_after_a_rebalance_and_the_members_wait_for_it() {
     assert_eq!(announce(client, key).await, 0);
     let offsets = stage_request(key, 5)
         .with_member_id(joined.member_id.clone())
-        .with_generation_id(joined.generation_id);
+        .with_generation_id_or_member_epoch(joined.generation_id);
     assert_eq!(stage(client, KEEPS_EPOCH, &offsets).await, 0);
     assert_eq!(fetch_offset(client, true).await, unstable);
     assert_eq!(fetch_offset(client, false).await, Ok(-1));

@@ -255,7 +255,7 @@ fn a_copy_of_a_compacted_log_survives_a_failover_and_need_not_compact() {
         write(
             &mut cluster,
             &key.to_string(),
-            Some("v").filter(|_| key % 10 > 0),
+            (key % 10 > 0).then_some("v"),
         );
     }
     cluster.pass(SECOND);
