@@ -214,6 +214,20 @@ impl Fetcher {
     }
 
     async fn fetch(&mut self) -> Result<v1::FetchResponse, ClientError> {
+        let is_first = self.topic_id.is_none();
+        let result = self.fetch_from_leader().await;
+
+        // The first request takes the ID from the client's metadata, which may still show an earlier topic with this name.
+        let code = result.as_ref().err().and_then(ClientError::code);
+        if is_first && code == Some(ErrorCode::InconsistentTopicId) {
+            self.topic_id = None;
+            self.client.refresh().await?;
+            return self.fetch_from_leader().await;
+        }
+        result
+    }
+
+    async fn fetch_from_leader(&mut self) -> Result<v1::FetchResponse, ClientError> {
         use v1::fetch_stream_response::Result as Outcome;
 
         let (leader, leader_epoch) = self.leader().await?;

@@ -92,6 +92,8 @@ async fn a_reader_gets_an_error_when_its_topic_was_created_again() {
     };
     let mut consumer = client.consumer(vec![from(0)], ConsumerOptions::default());
     assert_eq!(read(&mut consumer, OLD).await.0.len(), OLD);
+    let idle_client = Client::new(at.clone(), ClientOptions::default()).unwrap();
+    idle_client.refresh().await.unwrap();
     let mut streams = ConsumerClient::connect(url(&at[1])).await.unwrap();
     let consume = v1::ConsumeRequest {
         topic: "t".to_owned(),
@@ -119,6 +121,9 @@ async fn a_reader_gets_an_error_when_its_topic_was_created_again() {
     consumer.assign([from(0)]);
     let (values, _) = read(&mut consumer, NEW).await;
     assert_eq!(values, ["new"; NEW]);
+    // A new consumer has read nothing of the old topic, although its client's metadata still shows it.
+    let mut consumer = idle_client.consumer(vec![from(0)], ConsumerOptions::default());
+    assert_eq!(read(&mut consumer, NEW).await.0, ["new"; NEW]);
     producer.close().await;
     finish(running).await;
 }
