@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use quorate_macros::boxed;
 use quorate_metadata::Link;
-use quorate_types::{Endpoint, LeaderEpoch, LinkName, NodeId, Offset, TopicName};
+use quorate_types::{Endpoint, LeaderEpoch, LinkName, NodeId, Offset, TopicId, TopicName};
 
 use crate::source::{
     Connection, Connector, LogEdge, SourceError, SourceErrorKind, SourceFeatures, SourceGroup,
@@ -40,6 +40,18 @@ pub(crate) fn check_cluster_id(
     Err(SourceError::new(SourceErrorKind::WrongCluster, message))
 }
 
+/// Fails if a connection is not encrypted although the link's were when it was created. Anyone on the network could otherwise
+/// feed records to a node that has lost its credentials (LK-3).
+pub(crate) fn check_tls(features: SourceFeatures, requires_tls: bool) -> SourceResult<()> {
+    if features.has_tls || !requires_tls {
+        return Ok(());
+    }
+
+    let message = "the link was created with TLS, but this node would connect without it; restore the link's directory in \
+                   link-credentials";
+    Err(SourceError::new(SourceErrorKind::Login, message))
+}
+
 /// The connections of one task to the source.
 pub struct SourceClient {
     connector: Arc<dyn Connector>,
@@ -47,6 +59,7 @@ pub struct SourceClient {
     bootstrap: Vec<Endpoint>,
     /// The ID that all brokers must report. Without one, the first broker's is adopted.
     cluster_id: Option<String>,
+    requires_tls: bool,
     /// The brokers in the last metadata.
     brokers: BTreeMap<NodeId, Endpoint>,
     connections: BTreeMap<Endpoint, Box<dyn Connection>>,
@@ -72,6 +85,7 @@ impl SourceClient {
             link,
             bootstrap,
             cluster_id,
+            requires_tls: false,
             brokers: BTreeMap::new(),
             connections: BTreeMap::new(),
             preferred: None,
@@ -91,13 +105,24 @@ impl SourceClient {
             settings.bootstrap.clone(),
             cluster_id,
         )
+        .require_tls(settings.requires_tls)
+    }
+
+    /// Sets whether connections without TLS are refused (LK-3).
+    #[must_use]
+    pub fn require_tls(self, requires_tls: bool) -> Self {
+        Self {
+            requires_tls,
+            ..self
+        }
     }
 
     /// Starts over if an operator has changed the link's addresses or cluster ID. Returns whether it did.
     pub(crate) fn follow(&mut self, link: &Link) -> bool {
         let settings = &link.settings;
         let has_changed = self.bootstrap != settings.bootstrap
-            || self.cluster_id.as_ref() != Some(&settings.source_cluster_id);
+            || self.cluster_id.as_ref() != Some(&settings.source_cluster_id)
+            || self.requires_tls != settings.requires_tls;
         if has_changed {
             *self = Self::for_link(Arc::clone(&self.connector), link);
         }
@@ -118,9 +143,11 @@ impl SourceClient {
         connector: &dyn Connector,
         link: &LinkName,
         cluster_id: Option<&str>,
+        requires_tls: bool,
         address: &Endpoint,
     ) -> SourceResult<Box<dyn Connection>> {
         let mut connection = connector.connect(link, address).await?;
+        check_tls(connection.features(), requires_tls)?;
         if let Some(cluster_id) = cluster_id {
             check_cluster_id(&connection.metadata(Some(&[])).await?, cluster_id, address)?;
         }
@@ -155,7 +182,14 @@ impl SourceClient {
                     Some(connection) => connection,
                     None => {
                         let cluster_id = self.cluster_id.as_deref();
-                        Self::open(&*self.connector, &self.link, cluster_id, &address).await?
+                        Self::open(
+                            &*self.connector,
+                            &self.link,
+                            cluster_id,
+                            self.requires_tls,
+                            &address,
+                        )
+                        .await?
                     }
                 };
                 let response = request(&mut *connection, arguments).await?;
@@ -210,6 +244,7 @@ impl SourceClient {
                 &*self.connector,
                 &self.link,
                 self.cluster_id.as_deref(),
+                self.requires_tls,
                 address,
             );
             let request = &request;
@@ -334,6 +369,36 @@ impl SourceClient {
             connection.topic_settings(topics, settings)
         })
         .await
+    }
+
+    /// Like [`Self::topic_settings`], but each topic must have the given ID. The request names topics, so the same broker must
+    /// afterward still list them with those IDs. The retention of a recreated topic could otherwise delete the old one's copies.
+    pub(crate) async fn settings_by_id(
+        &mut self,
+        topics: Vec<(TopicName, Option<TopicId>)>,
+        settings: &'static [&'static str],
+    ) -> SourceResult<Vec<SourceResult<BTreeMap<String, String>>>> {
+        if topics.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let names: Vec<TopicName> = topics.iter().map(|(name, _)| name.clone()).collect();
+        let (results, metadata) = self
+            .ask_any(&names, |connection, names| {
+                async {
+                    let results = connection.topic_settings(names, settings).await?;
+                    Ok((results, connection.metadata(Some(names)).await?))
+                }
+                .boxed()
+            })
+            .await?;
+
+        let check_id = |((name, id), result): (&(TopicName, Option<TopicId>), SourceResult<_>)| {
+            let values = result?;
+            metadata.topic(name, *id)?;
+            Ok(values)
+        };
+        Ok(topics.iter().zip(results).map(check_id).collect())
     }
 
     /// Looks up one end of each partition's log at its leader.

@@ -14,7 +14,7 @@ use quorate_types::{LeaderEpoch, LinkName, NodeId, Offset, Timestamp, TopicId, T
 
 use crate::source::Connector;
 
-/// The node that runs a link. Every call ends within a bounded time.
+/// The node that runs a link. Every call except [`Self::append`] ends within a bounded time.
 #[async_trait]
 pub trait LinkHost: Send + Sync {
     /// The node's ID.
@@ -57,6 +57,9 @@ pub trait LinkHost: Send + Sync {
     ) -> Vec<Result<Option<MirrorRange>, ConversionError>>;
 
     /// Appends a range to a mirror that this node leads (LK-6). After a success, [`Self::read_view`] shows the new log end.
+    ///
+    /// It must not return while the range may still be appended. The link would fetch the same offsets again, perhaps from
+    /// another history of the source, and store that history's epoch for the earlier records (LK-9).
     async fn append(
         &self,
         partition: TopicPartition,

@@ -73,7 +73,7 @@ impl SourceError {
     }
 }
 
-/// The optional requests that a broker supports.
+/// The optional requests that a broker supports, and whether its connection is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SourceFeatures {
     /// Whether fetches name topics by ID (KIP-516). A fetch by name can read a recreated topic without an error.
@@ -82,6 +82,8 @@ pub struct SourceFeatures {
     pub has_stable_offsets: bool,
     /// Whether the start offsets of share groups can be read (KIP-932).
     pub has_share_groups: bool,
+    /// Whether the connection uses TLS.
+    pub has_tls: bool,
 }
 
 /// One broker's view of its cluster. It may be out of date.

@@ -29,8 +29,6 @@ use crate::world::World;
 const MIN_SLEEP: Duration = us(1_500);
 /// A broker holds a fetch without records at least this long, for the same reason.
 const MIN_FETCH_WAIT: Duration = ms(4);
-/// How long a node waits for an append. It may still happen afterward.
-const APPEND_TIMEOUT: Duration = ms(40);
 
 /// Calls a coordinator as a node does.
 async fn coordinate(mut coordinator: Coordinator, channel: Arc<LinkChannel>) {
@@ -243,15 +241,14 @@ impl World {
     ) {
         self.clients.next_request += 1;
         let id = RequestId(self.clients.next_request);
-        self.link_run().appends.insert(id, reply.clone());
+        let process = reply.process;
+        self.link_run().appends.insert(id, reply);
 
         // An append may have to wait for memory.
         let is_slow = !self.is_converging && self.link_run().rng.random_bool(0.05);
         let max_wait_us = if is_slow { 30_000 } else { 200 };
         let wait = us(self.link_run().rng.random_range(0..max_wait_us));
         self.maybe_interrupt_copy(partition, wait);
-        let process = reply.process;
-        self.reply_to_link(APPEND_TIMEOUT, reply, Err(ProduceError::TimedOut));
 
         self.schedule_for_link(wait, Some(process), move |world| {
             let node = process.0;

@@ -65,6 +65,7 @@ impl World {
         LinkSettings {
             bootstrap: bootstrap.sample(rng, bootstrap_count),
             source_cluster_id: CLUSTER_ID.to_owned(),
+            requires_tls: false,
             topics: vec![".*".to_owned()],
             exclude: Vec::new(),
             groups: vec![".*".to_owned()],

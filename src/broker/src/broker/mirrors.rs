@@ -8,21 +8,23 @@ use quorate_record::MirrorRange;
 use quorate_replication::ProduceError;
 use quorate_types::{LeaderEpoch, TopicPartition};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use crate::broker::Broker;
 use crate::calls::AccountedBy;
 use crate::replicas::mailbox::{CopyCall, Mail};
 
-/// The maximum time to wait for memory, and then for the replica loop.
+/// The maximum time to wait for memory.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 impl Broker {
     /// Appends a range to a mirror that this node leads in `leader_epoch`. Returns once [`Self::read_view`] shows the new log
     /// end, without waiting for the followers.
     ///
+    /// This waits for the replica loop without a time limit, because the link must know whether the range was appended (LK-9).
+    /// If the loop is stuck, the node is fenced and another one copies the partition.
+    ///
     /// # Errors
-    /// [`ProduceError`]. After [`ProduceError::TimedOut`], the range may still be appended.
+    /// [`ProduceError`]. The range is then not appended later.
     #[boxed]
     pub async fn append_copy(
         &self,
@@ -44,11 +46,10 @@ impl Broker {
             reply_tx,
             permit,
         }));
-        let append = async {
-            self.inner.mailboxes.of(&partition).send(mail).await;
-            reply_rx.await.unwrap_or(Err(ProduceError::LeadershipLost))
-        };
-        let result = timeout(MAX_WAIT, append).await;
-        result.unwrap_or(Err(ProduceError::TimedOut)).map(drop)
+        self.inner.mailboxes.of(&partition).send(mail).await;
+        let result = reply_rx.await;
+        result
+            .unwrap_or(Err(ProduceError::LeadershipLost))
+            .map(drop)
     }
 }

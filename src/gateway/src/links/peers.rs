@@ -29,6 +29,13 @@ pub(super) const DELETION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_DELETIONS: usize = 256;
 
+/// The response to [`PeerRequest::LogIn`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SourceLogin {
+    pub(super) cluster_id: String,
+    pub(super) has_tls: bool,
+}
+
 /// A request to a node. Each variant names the type of its response.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
@@ -138,7 +145,10 @@ pub async fn serve_link_peer(gateway: &Gateway, request: &[u8]) -> Result<Bytes,
             let mut client =
                 SourceClient::new(gateway.links().connector.clone(), link, bootstrap, None);
             let metadata = read_source(LOGIN_TIMEOUT, client.metadata(Some(Vec::new()))).await?;
-            encode(&metadata.cluster_id)
+            encode(&SourceLogin {
+                cluster_id: metadata.cluster_id,
+                has_tls: client.features().is_some_and(|features| features.has_tls),
+            })
         }
         PeerRequest::Round {
             link,

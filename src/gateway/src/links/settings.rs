@@ -13,7 +13,7 @@ use crate::admin::{ChangeMode, requested_settings};
 use crate::caller::Links;
 use crate::confirm::refuse_accidental_cluster;
 use crate::links::host::{NodeHost, compile_pattern};
-use crate::links::peers::{LOGIN_TIMEOUT, PeerRequest, ask_all, read_source};
+use crate::links::peers::{LOGIN_TIMEOUT, PeerRequest, SourceLogin, ask_all, read_source};
 use crate::links::view::{SOURCE_TIMEOUT, find_link};
 
 /// The time for the network, in addition to that for a login.
@@ -30,20 +30,29 @@ fn check_patterns(settings: &LinkSettings) -> Result<(), RequestError> {
     Ok(())
 }
 
-/// The cluster ID that all nodes have found at the source.
+/// The cluster ID that all nodes have found at the source, and whether they use TLS.
 ///
 /// # Errors
-/// If a node cannot log in, or if the nodes have reached different clusters.
-fn common_cluster_id(
-    logins: Vec<(NodeId, Result<String, RequestError>)>,
-) -> Result<String, RequestError> {
+/// If a node cannot log in, if the nodes have reached different clusters, or if only some use TLS.
+fn common_login(
+    logins: Vec<(NodeId, Result<SourceLogin, RequestError>)>,
+) -> Result<SourceLogin, RequestError> {
+    let has_tls = logins
+        .iter()
+        .any(|(_, login)| login.as_ref().is_ok_and(|login| login.has_tls));
     let mut cluster_ids = BTreeSet::new();
     let mut failures: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
     let mut code = None;
     for (node, login) in logins {
         match login {
-            Ok(cluster_id) => {
-                cluster_ids.insert(cluster_id);
+            Ok(login) if login.has_tls != has_tls => {
+                code.get_or_insert(ErrorCode::InvalidConfig);
+                let reason =
+                    "other nodes use TLS; give all nodes the same directory in link-credentials";
+                failures.entry(reason.to_owned()).or_default().push(node);
+            }
+            Ok(login) => {
+                cluster_ids.insert(login.cluster_id);
             }
             Err(error) => {
                 code.get_or_insert(error.code);
@@ -59,7 +68,10 @@ fn common_cluster_id(
         return Err(RequestError::new(code, lines.join("\n")));
     }
     match (cluster_ids.pop_first(), cluster_ids.pop_first()) {
-        (Some(cluster_id), None) => Ok(cluster_id),
+        (Some(cluster_id), None) => Ok(SourceLogin {
+            cluster_id,
+            has_tls,
+        }),
         (Some(first), Some(second)) => Err(RequestError::new(
             ErrorCode::InvalidConfig,
             format!(
@@ -93,19 +105,22 @@ impl<'a> Links<'a> {
             .map_err(|error| RequestError::new(ErrorCode::UnknownServerError, error.to_string()))?
     }
 
-    /// Has every active node log in to the source, and returns the source's cluster ID (LK-3).
+    /// Has every active node log in to the source, and stores its cluster ID and its use of TLS in the settings (LK-3).
     #[boxed('a)]
     async fn identify_source(
         self,
         link: &LinkName,
-        settings: &LinkSettings,
-    ) -> Result<String, RequestError> {
+        settings: &mut LinkSettings,
+    ) -> Result<(), RequestError> {
         let request = PeerRequest::LogIn {
             link: link.clone(),
             bootstrap: settings.bootstrap.clone(),
         };
         let logins = ask_all(self.gateway, &request, LOGIN_TIMEOUT + NETWORK_TIMEOUT).await;
-        let cluster_id = common_cluster_id(logins)?;
+        let SourceLogin {
+            cluster_id,
+            has_tls,
+        } = common_login(logins)?;
 
         let expected = &settings.source_cluster_id;
         let own_id = self.gateway.image().cluster_id();
@@ -118,7 +133,9 @@ impl<'a> Links<'a> {
                  was recovered with its records, give its new ID with --source-cluster-id"
             )
         } else {
-            return Ok(cluster_id);
+            settings.source_cluster_id = cluster_id;
+            settings.requires_tls = has_tls;
+            return Ok(());
         };
         Err(RequestError::new(ErrorCode::InvalidConfig, message))
     }
@@ -166,7 +183,7 @@ impl<'a> Links<'a> {
         self.change(change(&settings), ChangeMode::ValidateOnly)
             .await?;
 
-        settings.source_cluster_id = self.identify_source(&link, &settings).await?;
+        self.identify_source(&link, &mut settings).await?;
         self.authorize().await?;
         self.change(change(&settings), ChangeMode::Apply).await
     }
@@ -182,6 +199,7 @@ impl<'a> Links<'a> {
         let current = &find_link(&image, &link)?.settings;
 
         let mut settings = self.normalize(settings).await?;
+        settings.requires_tls = current.requires_tls;
         if settings.source_cluster_id.is_empty() {
             settings
                 .source_cluster_id
@@ -190,7 +208,7 @@ impl<'a> Links<'a> {
         if settings.bootstrap != current.bootstrap
             || settings.source_cluster_id != current.source_cluster_id
         {
-            self.identify_source(&link, &settings).await?;
+            self.identify_source(&link, &mut settings).await?;
             self.authorize().await?;
         }
         self.change(LinkChange::Alter { link, settings }, ChangeMode::Apply)
@@ -213,25 +231,42 @@ impl<'a> Links<'a> {
 mod tests {
     use super::*;
 
-    fn logins(results: &[Result<&str, &str>]) -> Vec<(NodeId, Result<String, RequestError>)> {
+    fn login(cluster_id: &str) -> SourceLogin {
+        SourceLogin {
+            cluster_id: cluster_id.to_owned(),
+            has_tls: true,
+        }
+    }
+
+    fn logins(results: &[Result<&str, &str>]) -> Vec<(NodeId, Result<SourceLogin, RequestError>)> {
         let results = results.iter().map(|result| {
             let error = |reason| RequestError::new(ErrorCode::InvalidConfig, reason);
-            result.map(str::to_owned).map_err(error)
+            result.map(login).map_err(error)
         });
         (1..).map(NodeId::new).zip(results).collect()
     }
 
     #[test]
-    fn every_node_must_reach_the_same_source() {
-        assert_eq!(
-            common_cluster_id(logins(&[Ok("a"), Ok("a")])),
-            Ok("a".to_owned())
+    fn all_nodes_or_none_use_tls() {
+        let mut logins = logins(&[Ok("a"), Ok("a")]);
+        logins[1].1.as_mut().unwrap().has_tls = false;
+
+        let error = common_login(logins).unwrap_err();
+        assert!(
+            error
+                .message
+                .starts_with("node 2 cannot use the source: other nodes use TLS")
         );
-        assert!(common_cluster_id(logins(&[Ok("a"), Ok("b")])).is_err());
-        assert!(common_cluster_id(logins(&[])).is_err());
+    }
+
+    #[test]
+    fn every_node_must_reach_the_same_source() {
+        assert_eq!(common_login(logins(&[Ok("a"), Ok("a")])), Ok(login("a")));
+        assert!(common_login(logins(&[Ok("a"), Ok("b")])).is_err());
+        assert!(common_login(logins(&[])).is_err());
 
         let results = [Err("wrong password"), Ok("a"), Err("wrong password")];
-        let error = common_cluster_id(logins(&results)).unwrap_err();
+        let error = common_login(logins(&results)).unwrap_err();
         assert_eq!(
             error.message,
             "nodes 1 and 3 cannot use the source: wrong password"

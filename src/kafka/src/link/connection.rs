@@ -44,6 +44,7 @@ pub(super) struct Renewal {
 pub(super) struct BrokerConnection {
     pub(super) socket: Socket,
     pub(super) renewal: Option<Renewal>,
+    pub(super) has_tls: bool,
     versions: BTreeMap<i16, RangeInclusive<i16>>,
 }
 
@@ -55,6 +56,7 @@ impl BrokerConnection {
             versions: socket.decode(&response, responses::api_versions)??,
             socket,
             renewal: None,
+            has_tls: false,
         })
     }
 
@@ -188,6 +190,7 @@ impl Connection for BrokerConnection {
             fetches_by_id: self.supports(ApiKey::Metadata, 10) && self.supports(ApiKey::Fetch, 13),
             has_stable_offsets: self.supports(ApiKey::OffsetFetch, 7),
             has_share_groups: self.supports(ApiKey::DescribeShareGroupOffsets, 0),
+            has_tls: self.has_tls,
         }
     }
 

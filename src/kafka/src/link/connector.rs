@@ -73,7 +73,9 @@ impl SourceConnector {
         } else {
             SUSPECT_TLS
         });
-        BrokerConnection::open(socket).await
+        let mut connection = BrokerConnection::open(socket).await?;
+        connection.has_tls = has_tls;
+        Ok(connection)
     }
 
     /// A broker does not reveal which mechanisms a user has credentials for, and closes the connection after a failure. So this

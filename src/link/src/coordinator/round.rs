@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_metadata::{MetadataImage, MirrorState, Outcome, RoundChange};
-use quorate_types::{Bug, LinkName, Offset, Timestamp, TopicPartition, is_injected};
+use quorate_types::{Bug, LinkName, Offset, Timestamp, TopicId, TopicPartition, is_injected};
 
 use crate::coordinator::context::{Context, Coverage};
 use crate::coordinator::offsets::{GroupOffsets, read_offsets};
@@ -38,6 +38,8 @@ pub(super) struct Round {
     /// The partitions whose topics were known to be the link's before anything else was read. Requests name topics, so only
     /// for these partitions do the log starts and the committed offsets certainly belong to the mirrors' topics.
     known_partitions: BTreeSet<TopicPartition>,
+    /// The mirrors' topic IDs at the source when the round began. A reversal can give a mirror another one.
+    source_ids: BTreeMap<TopicId, Option<TopicId>>,
     starts: BTreeMap<TopicPartition, Offset>,
     pub(super) groups: Vec<GroupOffsets>,
     /// The partitions to wait for, with the source's high watermarks as far as they could be read.
@@ -141,6 +143,11 @@ impl Round {
             started_at: context.host.time(),
             began: context.host.now(),
             known_partitions: BTreeSet::from_iter(partitions_in(&image, &link, |_| true)),
+            source_ids: image
+                .links()
+                .mirrors_of(&link)
+                .map(|(id, mirror)| (id, mirror.source_topic_id))
+                .collect(),
             starts: BTreeMap::new(),
             groups: Vec::new(),
             ends: BTreeMap::new(),
@@ -315,7 +322,8 @@ impl Round {
         let mut coverage = Coverage::default();
         for (topic, mirror) in links.mirrors_of(link) {
             for (id, partition) in links.partitions_of(topic) {
-                let is_known = self.known_partitions.contains(&id);
+                let is_known = self.known_partitions.contains(&id)
+                    && self.source_ids.get(&topic) == Some(&mirror.source_topic_id);
                 let local = self.local.get(&id).cloned().unwrap_or_default();
                 let end = self.ends.get(&id).copied().flatten();
 

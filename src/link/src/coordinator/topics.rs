@@ -73,7 +73,9 @@ impl TopicUpdater {
         context: &mut Context,
         scope: Scope,
     ) -> SourceResult<SourceMetadata> {
-        let metadata = read_metadata(context, scope).await?;
+        // A mirror must not fail because one broker is out of date.
+        let ask_all = scope == Scope::Partitions || !self.missing_since.is_empty();
+        let metadata = read_metadata(context, ask_all).await?;
         let image = context.host.image();
         if scope == Scope::Settings {
             self.skipped.clear();
@@ -94,13 +96,13 @@ impl TopicUpdater {
         .await;
         self.find_new_topics(context, &image, &metadata, &new_names, &mut candidates)?;
 
-        let names = candidates
+        let topics = candidates
             .iter()
-            .map(|candidate| candidate.name.clone())
+            .map(|candidate| (candidate.name.clone(), candidate.source.id))
             .collect();
         let settings = context
             .client
-            .topic_settings(names, &COPIED_SETTINGS)
+            .settings_by_id(topics, &COPIED_SETTINGS)
             .await?;
         let mut transient_error = None;
         for (candidate, settings) in candidates.into_iter().zip(settings) {
@@ -253,10 +255,11 @@ impl TopicUpdater {
 
 /// Reads the metadata of all topics. Kafka leaves out those that the link's user may not describe, so this asks for the
 /// missing mirrors by name, which tells a lost permission from a deleted topic.
-async fn read_metadata(context: &mut Context, scope: Scope) -> SourceResult<SourceMetadata> {
-    let mut metadata = match scope {
-        Scope::Partitions => context.client.newest_metadata().await?,
-        Scope::Settings => context.client.metadata(None).await?,
+async fn read_metadata(context: &mut Context, ask_all: bool) -> SourceResult<SourceMetadata> {
+    let mut metadata = if ask_all {
+        context.client.newest_metadata().await?
+    } else {
+        context.client.metadata(None).await?
     };
 
     let image = context.host.image();

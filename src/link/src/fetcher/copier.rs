@@ -11,7 +11,7 @@ use quorate_record::{BatchError, ConversionError, MirrorRange};
 use quorate_types::{Bug, LeaderEpoch, NodeId, Offset, TopicPartition, is_injected};
 use tracing::{debug, warn};
 
-use crate::client::check_cluster_id;
+use crate::client::{check_cluster_id, check_tls};
 use crate::divergence::find_divergence;
 use crate::fetcher::gaps::{self, GapDecision};
 use crate::fetcher::shared::{BrokerRoutes, Route, Shared};
@@ -219,6 +219,7 @@ impl<'a> Copier<'a> {
             }
         };
 
+        check_tls(connection.features(), routes.requires_tls)?;
         self.check_histories(&mut *connection, routes, positions)
             .await?;
         let is_checked = |(id, end): &&Position| self.cursors[id].checked_end == Some(*end);
@@ -549,21 +550,24 @@ impl<'a> Copier<'a> {
         let mut ranges = Vec::new();
         let mut waiting = Vec::new();
         for (id, step) in steps {
-            let source_epoch = image
-                .links()
-                .partition(&id)
-                .and_then(|state| state.source_epoch);
+            let state = image.links().partition(&id);
+            let source_epoch = state.and_then(|state| state.source_epoch);
+            let version = state.map_or(0, |state| state.epoch_version);
             let (change, range) = match step {
                 Step::Append(range, epoch) => match epoch {
-                    Some(epoch) if Some(epoch) > source_epoch => {
-                        (LeaderChange::RaiseSourceEpoch(epoch), Some(range))
-                    }
+                    Some(epoch) if Some(epoch) > source_epoch => (
+                        LeaderChange::RaiseSourceEpoch { epoch, version },
+                        Some(range),
+                    ),
                     _ => {
                         ranges.push((id, range));
                         continue;
                     }
                 },
-                Step::Skip(range) => (LeaderChange::Skip(range.offsets()), Some(range)),
+                Step::Skip(range) => {
+                    let offsets = range.offsets();
+                    (LeaderChange::Skip { offsets, version }, Some(range))
+                }
                 Step::Fail(reason) => {
                     warn!(
                         partition = image.partition_name(&id),
@@ -580,7 +584,7 @@ impl<'a> Copier<'a> {
                 self.retry(id, SourceError::transient(message));
                 continue;
             }
-            waiting.push((id, matches!(change, LeaderChange::Skip(_)), range));
+            waiting.push((id, matches!(change, LeaderChange::Skip { .. }), range));
             changes.push((id, self.cursors[&id].route.tenure, change));
         }
 

@@ -161,6 +161,7 @@ impl<'a> Router<'a> {
             let routes = routes.entry(broker).or_insert_with(|| BrokerRoutes {
                 address: self.metadata.brokers[&broker].clone(),
                 cluster_id: self.settings.source_cluster_id.clone(),
+                requires_tls: self.settings.requires_tls,
                 max_rate: self.settings.max_rate,
                 partitions: BTreeMap::new(),
             });

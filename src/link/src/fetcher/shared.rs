@@ -37,6 +37,7 @@ pub(super) struct Route {
 pub(super) struct BrokerRoutes {
     pub(super) address: Endpoint,
     pub(super) cluster_id: String,
+    pub(super) requires_tls: bool,
     pub(super) max_rate: Option<u64>,
     pub(super) partitions: BTreeMap<TopicPartition, Route>,
 }

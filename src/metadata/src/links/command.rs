@@ -199,9 +199,19 @@ pub struct CopiedOffset {
 #[serde(deny_unknown_fields)]
 pub enum LeaderChange {
     /// Raises the source epoch, before the leader appends anything from that epoch (LK-9).
-    RaiseSourceEpoch(LeaderEpoch),
+    RaiseSourceEpoch {
+        /// The new epoch.
+        epoch: LeaderEpoch,
+        /// The partition's [`epoch_version`](crate::MirrorPartition::epoch_version), which must still be current.
+        version: u64,
+    },
     /// Clears the source epoch, before the leader skips these offsets, which the source has deleted (LK-8).
-    Skip(Range<Offset>),
+    Skip {
+        /// The offsets from the mirror's log end to the source's log start.
+        offsets: Range<Offset>,
+        /// As for [`Self::RaiseSourceEpoch`].
+        version: u64,
+    },
     /// Stops copying for this reason (LK-10).
     Fail(String),
     /// Reports where the log of a promoted or closed topic ends (LK-14).

@@ -56,11 +56,18 @@ impl PendingImage<'_> {
             _ if !is_copying || partition.failure.is_some() => {
                 return Err(ErrorCode::InvalidRequest);
             }
-            LeaderChange::RaiseSourceEpoch(epoch) => {
+            LeaderChange::RaiseSourceEpoch { version, .. } | LeaderChange::Skip { version, .. }
+                if *version != partition.epoch_version =>
+            {
+                return Err(ErrorCode::StaleProposal);
+            }
+            LeaderChange::RaiseSourceEpoch { epoch, .. } => {
+                partition.epoch_version += 1;
                 partition.source_epoch = partition.source_epoch.max(Some(*epoch));
                 None
             }
-            LeaderChange::Skip(offsets) => {
+            LeaderChange::Skip { offsets, .. } => {
+                partition.epoch_version += 1;
                 partition.source_epoch = None;
                 let is_loss = offsets.start > Offset::ZERO;
                 if is_loss && partition.missed.as_ref() != Some(offsets) {

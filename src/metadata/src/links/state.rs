@@ -11,6 +11,7 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::image::broker::is_zero;
 use crate::image::topic::Topic;
 
 /// The maximum number of links of a cluster.
@@ -39,6 +40,9 @@ pub struct LinkSettings {
     pub bootstrap: Vec<Endpoint>,
     /// The source's cluster ID, as its Kafka protocol reports it. Brokers with another ID are not used (LK-9).
     pub source_cluster_id: String,
+    /// Whether the nodes used TLS when the addresses were set. If so, a node that lacks the credentials must not connect
+    /// without it (LK-3).
+    pub requires_tls: bool,
     /// Regular expressions. A topic is copied if one of them matches its whole name.
     pub topics: Vec<String>,
     /// Regular expressions for the topics that are not copied, even if they match `topics`.
@@ -146,6 +150,9 @@ pub struct MirrorPartition {
     /// The highest leader epoch of the source from which a leader may have copied anything (LK-9).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_epoch: Option<LeaderEpoch>,
+    /// The number of changes to `source_epoch`. A change names it, so that a delayed one cannot undo a later one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch_version: u64,
     /// The leader's report for the topic's current state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,

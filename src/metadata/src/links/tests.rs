@@ -37,6 +37,7 @@ pub(crate) fn link_settings() -> LinkSettings {
             port: 9092,
         }],
         source_cluster_id: "source".to_owned(),
+        requires_tls: false,
         topics: vec![".*".to_owned()],
         exclude: Vec::new(),
         groups: vec![".*".to_owned()],
@@ -85,6 +86,26 @@ pub(crate) fn as_leader(
     let state_index = version(image, id.topic_id).state_index;
     let changes = vec![(id, leader_epoch, state_index, change)];
     command(LinkChange::Leader { changes })
+}
+
+fn epoch_version(image: &MetadataImage) -> u64 {
+    image.links().partition(&M0).unwrap().epoch_version
+}
+
+pub(crate) fn raise_epoch(image: &MetadataImage, epoch: u32) -> Command {
+    let change = LeaderChange::RaiseSourceEpoch {
+        epoch: LeaderEpoch::new(epoch),
+        version: epoch_version(image),
+    };
+    as_leader(image, M0, change)
+}
+
+pub(crate) fn skip(image: &MetadataImage, from: u64, to: u64) -> Command {
+    let change = LeaderChange::Skip {
+        offsets: Offset::new(from)..Offset::new(to),
+        version: epoch_version(image),
+    };
+    as_leader(image, M0, change)
 }
 
 pub(crate) fn create_mirror(cleanup_policy: &str) -> RoundChange {
@@ -367,18 +388,17 @@ fn a_refused_command_promotes_none_of_its_mirrors() {
 #[test]
 fn only_a_skip_in_a_mirror_with_records_is_a_loss() {
     let mut cluster = Cluster::with_mirror("delete");
-    let mut skip = |from, to| {
-        cluster.lead(M0, LeaderChange::RaiseSourceEpoch(LeaderEpoch::new(3)));
-        let skip = LeaderChange::Skip(Offset::new(from)..Offset::new(to));
-        let events = cluster.events(as_leader(&cluster.image, M0, skip));
+    let mut events_of_skip = |from, to| {
+        cluster.run(raise_epoch(&cluster.image, 3));
+        let events = cluster.events(skip(&cluster.image, from, to));
         assert_eq!(cluster.m0().source_epoch, None);
         Vec::from_iter(events.into_iter().map(|event| event.kind))
     };
 
-    assert_eq!(skip(0, 50), []);
+    assert_eq!(events_of_skip(0, 50), []);
     let loss = EventKind::RecordsNotCopied(Offset::new(60), Offset::new(70));
-    assert_eq!(skip(60, 70), [loss]);
-    assert_eq!(skip(60, 70), []);
+    assert_eq!(events_of_skip(60, 70), [loss]);
+    assert_eq!(events_of_skip(60, 70), []);
 }
 
 #[test]
@@ -464,9 +484,20 @@ fn a_recovery_of_the_quorum_fails_all_mirrors() {
         cluster_id: quorate_types::ClusterId::from_bytes([1; 16]),
         level: 1,
     });
-    cluster.lead(M0, LeaderChange::RaiseSourceEpoch(LeaderEpoch::new(3)));
+    cluster.run(raise_epoch(&cluster.image, 3));
 
     cluster.image = cluster.image.recover(&recovery(2, &[])).unwrap();
     assert!(cluster.m0().failure.is_some());
     assert_eq!(cluster.m0().source_epoch, None);
+}
+
+#[test]
+fn a_delayed_skip_does_not_clear_a_later_source_epoch() {
+    let mut cluster = Cluster::with_mirror("delete");
+    let delayed = skip(&cluster.image, 0, 5);
+    cluster.run(skip(&cluster.image, 0, 9));
+    cluster.run(raise_epoch(&cluster.image, 6));
+
+    assert_eq!(error(cluster.run(delayed)), Some(ErrorCode::StaleProposal));
+    assert_eq!(cluster.m0().source_epoch, Some(LeaderEpoch::new(6)));
 }

@@ -41,6 +41,7 @@ pub(crate) fn request_from_proto(
             .collect::<Result<_, _>>()
             .map_err(invalid_request)?,
         source_cluster_id: settings.source_cluster_id,
+        requires_tls: false,
         topics: settings.topics,
         exclude: settings.exclude,
         groups: settings.groups,

@@ -66,7 +66,7 @@ impl World {
                 LinkChange::Leader { changes } => {
                     let skips = changes
                         .iter()
-                        .filter(|(.., change)| matches!(change, LeaderChange::Skip(_)));
+                        .filter(|(.., change)| matches!(change, LeaderChange::Skip { .. }));
                     self.counts.link.skips += skips.count() as u64;
                 }
                 _ => {}

@@ -34,6 +34,7 @@ impl Source {
         let session = SourceSession {
             broker,
             features: SourceFeatures {
+                has_tls: false,
                 fetches_by_id: self.plan.has_topic_ids,
                 has_stable_offsets: true,
                 has_share_groups: false,

@@ -1,6 +1,7 @@
 //! Credentials, the choice of a mechanism, and the errors of listeners that expect something else.
 
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::{
@@ -8,7 +9,7 @@ use kafka_protocol::messages::{
     SaslHandshakeResponse,
 };
 use quorate_auth::{ScramKeys, ScramMechanism, ScramRequest, Secret};
-use quorate_link::{Connection, Connector, SourceErrorKind, SourceResult};
+use quorate_link::{Connection, Connector, SourceClient, SourceErrorKind, SourceResult};
 use quorate_net::loopback_host;
 use quorate_types::Endpoint;
 use tempfile::TempDir;
@@ -119,6 +120,17 @@ fn assert_error<T>(result: SourceResult<T>, kind: SourceErrorKind, text: &str) {
         error.kind == kind && error.message.contains(text),
         "{error:?}"
     );
+}
+
+#[tokio::test]
+async fn a_node_without_credentials_does_not_fall_back_to_plaintext() {
+    let fixture = Fixture::new(&[]).await;
+    let connector = Arc::new(SourceConnector::new(None));
+    let bootstrap = vec![fixture.address.clone()];
+    let mut client = SourceClient::new(connector, link(), bootstrap, None).require_tls(true);
+
+    let (result, _broker) = join!(client.metadata(None), fixture.accept());
+    assert_error(result, SourceErrorKind::Login, "was created with TLS");
 }
 
 #[tokio::test]

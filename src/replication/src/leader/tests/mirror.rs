@@ -31,6 +31,7 @@ impl Cluster {
                 port: 9092,
             }],
             source_cluster_id: "source".to_owned(),
+            requires_tls: false,
             topics: Vec::new(),
             exclude: Vec::new(),
             groups: Vec::new(),

@@ -1,12 +1,12 @@
 //! A link's mirror is copied, fails, is promoted and changes roles. The last image has the link and the mirror.
 
-use quorate_types::{LeaderEpoch, LinkName, Offset, Timestamp};
+use quorate_types::{LinkName, Timestamp};
 
 use super::Life;
 use crate::apply::tests::groups::group;
 use crate::links::tests::{
     M0, MIRROR, SOURCE_TOPIC, as_leader, command, complete_round, config, copy_offset, create_link,
-    create_mirror, handover, in_round, link, link_settings, version,
+    create_mirror, handover, in_round, link, link_settings, raise_epoch, skip, version,
 };
 use crate::{LeaderChange, LinkChange, LinkSettings, ResumedMirror, RoundChange};
 
@@ -47,8 +47,8 @@ fn definitions(life: &mut Life) {
 
 fn copies(life: &mut Life) {
     round(life, create_mirror("compact"));
-    lead(life, LeaderChange::Skip(Offset::new(3)..Offset::new(9)));
-    lead(life, LeaderChange::RaiseSourceEpoch(LeaderEpoch::new(2)));
+    life.run(skip(&life.image, 3, 9));
+    life.run(raise_epoch(&life.image, 2));
 
     let update = RoundChange::UpdateMirror {
         mirror: version(&life.image, MIRROR),
