@@ -312,7 +312,8 @@ impl<'a> LinkChecks<'a> {
         {
             severity = Severity::Warning;
             advice = format!(
-                "All topics of the link are promoted. If the source is no longer used, run `quorate link delete {name}`."
+                "All topics of the link are promoted. If the source is a Quorate cluster that will return, keep the link, and then \
+                 run `quorate link reverse` here. If it is no longer used, run `quorate link delete {name}`."
             );
         }
 
@@ -610,8 +611,8 @@ impl<'a> LinkChecks<'a> {
             "{names} The link no longer copies the offsets of a group that clients have used here, so both sides may \
              process the same records."
         );
-        let advice = "Stop the consumers at the source. To go back instead, stop those here and delete the group here, \
-                      and the link copies its offsets again.";
+        let advice = "Decide where the group belongs. If it is this cluster, stop its consumers at the source. Otherwise, stop \
+                      those here and delete the group here, and the link copies its offsets again.";
         self.add(Severity::Warning, summary, details, advice.to_owned());
     }
 }

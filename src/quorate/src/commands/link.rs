@@ -81,6 +81,12 @@ async fn delete(global: &Global, client: &Client, name: &str, yes: bool) -> Outc
     if let Some(warning) = section(heading, late_records(&link)) {
         output::notice(warning);
     }
+    let is_forced = |mirror: &v1::MirrorDescription| mirror.state() == v1::MirrorState::Forced;
+    if link.mirrors.iter().any(is_forced) {
+        output::notice(
+            "warning: without the link, `quorate link reverse` can no longer make its source the standby",
+        );
+    }
     // Otherwise the cluster refuses, and explains why.
     if link.mirrors.iter().all(shared::is_promoted) {
         let question =

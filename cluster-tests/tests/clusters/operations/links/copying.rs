@@ -70,6 +70,10 @@ async fn mirrors_follow_the_source_and_refuse_changes() {
     let link = describe(&standby).await;
     assert_eq!(link["mirrors"].as_array().unwrap().len(), 1, "{link}");
     assert_eq!(link["skipped_topics"][0]["name"], "orders-taken", "{link}");
+    assert_fails(&standby, "link sync dr", "orders-taken").await;
+    quorate(&standby, "link alter dr --exclude .*-tmp|.*-taken")
+        .await
+        .success();
     wait_for_output(&standby, "link list", "copying 1 0").await;
 
     let error = produce(&standby, "orders").await.unwrap_err();

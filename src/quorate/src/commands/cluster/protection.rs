@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, Detail};
 use quorate_proto::v1;
 use quorate_types::ByteSize;
 use quorate_types::words::duration;
@@ -184,8 +184,20 @@ impl<'a> ProtectionRow<'a> {
 }
 
 pub(super) async fn describe(client: &Client) -> Result<v1::Protection, Failure> {
-    let result = client.describe_protection().await;
-    result.map_err(|error| client_failure("cannot describe the protection of the topics", &error))
+    let to_failure = |error| client_failure("cannot describe the protection of the topics", &error);
+    let mut protection = client.describe_protection().await.map_err(to_failure)?;
+
+    // While a link cannot read its source, its mirrors may be the only copies.
+    let links = client.describe_links(None, Detail::Summary).await;
+    let links = links.map_err(to_failure)?.links;
+    for topic in &mut protection.topics {
+        topic.link.take_if(|name| {
+            links
+                .iter()
+                .any(|link| link.name == *name && !link.problems.is_empty())
+        });
+    }
+    Ok(protection)
 }
 
 /// The topics, with the unprotected ones first.

@@ -66,7 +66,8 @@ pub enum LinkCommand {
     /// Wait until the mirrors have the records and consumer offsets that the source has now
     #[command(after_help = "Example:\n  quorate link sync old --group billing\n\n\
         To move a group, stop its members, run this command, and start them against this cluster. \
-        The exit code is 1 if a partition was left out, or if a group named with --group is not \
+        The exit code is 1 if a partition was left out. Without --group, it is also 1 if a topic cannot be copied, \
+        and otherwise if one of those groups is not \
         ready.")]
     Sync {
         #[command(flatten)]

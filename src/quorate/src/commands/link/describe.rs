@@ -279,7 +279,7 @@ fn next_step(link: &v1::LinkDescription) -> Option<String> {
         .iter()
         .any(|mirror| mirror.state() == v1::MirrorState::Closed)
     {
-        Some("The closed topics accept no writes. Repeat `quorate link reverse` to finish the reversal.".to_owned())
+        Some("The closed topics accept no writes. To finish the reversal, repeat `quorate link reverse` against the other cluster.".to_owned())
     } else if !link.promotion_blockers.is_empty() {
         section(
             "A planned promotion is blocked by",

@@ -21,7 +21,8 @@ const AFTER_FORCE: &str = "Before you start the applications here:\n  \
     - Make sure that no producer returns to the source, which has not been fenced.\n  \
     - Consumers will process some records again, and the last transactions may be incomplete.\n  \
     - Delete the local state of Kafka Streams applications.\n  \
-    - Take applications that keep their own position, such as Flink jobs, back to the recovery point.";
+    - Take applications that keep their own position, such as Flink jobs, back to the recovery point.\n\n\
+    Keep the link. If the source is a Quorate cluster that returns, `quorate link reverse` makes it the standby.";
 
 pub(super) async fn run(global: &Global, client: &Client, args: PromoteArgs) -> Outcome {
     let name = args.link.name.as_str();
@@ -155,7 +156,7 @@ fn print_result(
 ) -> Outcome {
     let name = &link.name;
     let summary = if response.topics.is_empty() {
-        format!("link {name} has nothing left to promote")
+        format!("nothing to do: link {name} has already promoted these topics")
     } else {
         format!("promoted {}", name_topics(&response.topics))
     };

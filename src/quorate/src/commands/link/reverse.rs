@@ -107,7 +107,9 @@ pub(super) async fn run(global: &Global, standby: &Client, args: ReverseArgs) ->
     };
 
     let clusters = reversal.observe().await.map_err(|error| error.failure)?;
-    if reversal.plan(&clusters)? != Step::Done {
+    if reversal.plan(&clusters)? == Step::Done {
+        output::notice("nothing to do: the link already copies from this cluster");
+    } else {
         reversal.confirm(&clusters)?;
     }
 

@@ -21,8 +21,26 @@ pub(super) fn defaults() -> v1::LinkSettings {
     }
 }
 
+/// Whether a regular expression was probably meant as a shell pattern, such as `orders-*`.
+fn looks_like_glob(pattern: &str) -> bool {
+    let repeats_one_character = |pair: &[u8]| {
+        pair[1] == b'*' && (pair[0].is_ascii_alphanumeric() || b"-_".contains(&pair[0]))
+    };
+    pattern.starts_with('*')
+        || !pattern.contains('\\') && pattern.as_bytes().windows(2).any(repeats_one_character)
+}
+
 /// Replaces each list for which there is a flag. An empty pattern stands for an empty list.
 pub(super) fn select(settings: &mut v1::LinkSettings, selection: Selection) {
+    let patterns = [&selection.topics, &selection.exclude, &selection.groups];
+    for pattern in patterns.into_iter().flatten() {
+        if looks_like_glob(pattern) {
+            output::notice(format!(
+                "warning: '{pattern}' is read as a regular expression; write .* to match any text"
+            ));
+        }
+    }
+
     let replace = |list: &mut Vec<String>, values: Vec<String>| {
         if !values.is_empty() {
             *list = values;
@@ -166,6 +184,20 @@ async fn print_result(global: &Global, client: &Client, name: &str, verb: &str) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shell_patterns_are_recognized() {
+        assert!(
+            ["*", "orders*", "orders-*"]
+                .into_iter()
+                .all(looks_like_glob)
+        );
+        assert!(
+            ![".*", "orders.*", "[a-z]*", r"t\d*"]
+                .into_iter()
+                .any(looks_like_glob)
+        );
+    }
 
     #[test]
     fn a_flag_replaces_only_its_own_setting() {

@@ -7,7 +7,7 @@ use quorate_types::Timestamp;
 use crate::client::client_failure;
 use crate::commands::link::args::Timeout;
 use crate::commands::link::shared::{
-    group_obstacle, name_all, print_paragraphs, section, skipped_topics,
+    group_obstacle, name_all, print_paragraphs, read_link, section, skipped_topics,
 };
 use crate::commands::link::to_json;
 use crate::failure::{Failure, Outcome};
@@ -53,7 +53,19 @@ pub(super) async fn run(
             Some(obstacle) => obstacles.push(format!("{}: {obstacle}", group.group)),
         }
     }
-    let is_success = round.left_out.is_empty() && (groups.is_empty() || obstacles.is_empty());
+    let is_complete = if groups.is_empty() {
+        round.skipped_topics.is_empty()
+    } else {
+        obstacles.is_empty()
+    };
+    let is_success = round.left_out.is_empty() && is_complete;
+
+    let what = format!("cannot describe link {name}");
+    if read_link(client, name, &what).await?.0.mirrors.is_empty() {
+        output::notice(format!(
+            "warning: link {name} has no mirrors; check its --topics with `quorate link check {name}`"
+        ));
+    }
 
     if global.output == OutputFormat::Json {
         output::json(&to_json::sync(&round))?;
@@ -62,7 +74,10 @@ pub(super) async fn run(
         let mut summary =
             format!("the mirrors of link {name} have what the source had committed at {time}");
         if !ready.is_empty() {
-            summary += &format!("\nready to move: {}", name_all("group", &ready));
+            summary += &format!(
+                "\nready to move: {}, provided that all consumers had stopped at the source by then",
+                name_all("group", &ready)
+            );
         }
         print_paragraphs([
             Some(summary),

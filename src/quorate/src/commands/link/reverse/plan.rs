@@ -204,8 +204,20 @@ pub(super) fn next_step(
 ) -> Result<Step, Obstacle> {
     let new_link = find_link(&clusters.source, &progress.new_link);
     let Some(old_link) = find_link(&clusters.standby, &progress.old_link) else {
-        if new_link.is_some_and(|link| copies_from(link, &clusters.standby)) {
-            return Ok(Step::Done);
+        if let Some(link) = new_link
+            && copies_from(link, &clusters.standby)
+        {
+            return match names(link.mirrors.iter().filter(|mirror| !is_copying(mirror))) {
+                None => Ok(Step::Done),
+                Some(topics) => Err(Obstacle {
+                    why: format!(
+                        "link {} is in the other cluster, where it no longer copies {}",
+                        link.name,
+                        name_topics(&topics)
+                    ),
+                    hint: "swap the two clusters: --source-cluster names the one from which the link has copied".to_owned(),
+                }),
+            };
         }
         return Err(Obstacle {
             why: format!("there is no link {}", progress.old_link),
@@ -330,6 +342,12 @@ fn check_links(
     old_link: &v1::LinkDescription,
     new_link: Option<&v1::LinkDescription>,
 ) -> Result<(), Obstacle> {
+    if clusters.source.kafka_cluster_id == clusters.standby.kafka_cluster_id {
+        return Err(Obstacle {
+            why: "--source-cluster is the cluster that has the link".to_owned(),
+            hint: "name the cluster from which the link copies".to_owned(),
+        });
+    }
     if !copies_from(old_link, &clusters.source) {
         let id = &clusters.source.kafka_cluster_id;
         return Err(Obstacle {

@@ -361,3 +361,10 @@ fn a_reversal_does_not_end_while_a_topic_is_closed() {
     let obstacle = next_step(&model.clusters, &progress).unwrap_err();
     assert!(obstacle.why.contains("has closed topic a"), "{obstacle:?}");
 }
+
+#[test]
+fn swapped_clusters_are_no_finished_reversal_after_a_promotion() {
+    let mut model = Model::new(MirrorState::Forced);
+    std::mem::swap(&mut model.clusters.source, &mut model.clusters.standby);
+    assert!(model.obstacle().contains("is in the other cluster"));
+}
