@@ -57,22 +57,6 @@ const REMOVED_FIELDS: [(&str, i16, usize, &str); 3] = [
     ),
 ];
 
-/// The crate also lacks the newest version of some APIs. It is like the one before, with these fields added.
-const NEWER_FIELDS: [(&str, i16, usize, &str); 7] = [
-    ("WritableTxnMarker", 2, 5, "transaction_version: i8"),
-    ("DescribeLogDirsResult", 5, 5, "is_cordoned: bool"),
-    ("ShareFetchRequest", 2, 8, "share_acquire_mode: i8"),
-    ("ShareFetchRequest", 2, 9, "is_renew_ack: bool"),
-    ("ShareAcknowledgeRequest", 2, 3, "is_renew_ack: bool"),
-    ("ShareAcknowledgeResponse", 2, 3, "lock_timeout_ms: i32"),
-    (
-        "DescribeShareGroupOffsetsResponsePartition",
-        1,
-        3,
-        "lag: i64",
-    ),
-];
-
 /// Every version of every API that the node advertises.
 pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
     let mut stream = connect(endpoint, Caller::Anonymous).await;
@@ -86,19 +70,7 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         let versions = response.get_i16()..=response.get_i16();
         let known = key.valid_versions();
         let name = format!("{key:?}");
-        let newest = *versions.end();
-        let has_newer_fields = NEWER_FIELDS
-            .iter()
-            .any(|&(owner, version, ..)| owner.starts_with(&name) && version == newest);
-        // The first adds no field, and the second only in a structure that is not named after its API.
-        let is_covered = matches!(
-            (key, newest),
-            (ApiKey::ListOffsets, 11) | (ApiKey::WriteTxnMarkers, 2)
-        );
-        assert!(
-            newest <= known.max || has_newer_fields || is_covered,
-            "no layout for {name}"
-        );
+        assert!(*versions.end() <= known.max, "no layout for {name}");
 
         let fields_of = |suffix: &str, version| {
             let structure = format!("{name}{suffix}");
@@ -113,13 +85,7 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         let layouts = versions.map(|version| Layout {
             version,
             is_stream: false,
-            // The crate has only the responses of this version.
-            fields: match (key, version) {
-                (ApiKey::OffsetCommit | ApiKey::OffsetFetch, 10) => {
-                    with_topic_ids(fields_of("Request", 9))
-                }
-                _ => fields_of("Request", version),
-            },
+            fields: fields_of("Request", version),
             response: fields_of("Response", version),
         });
         let layouts = layouts.collect();
@@ -130,23 +96,6 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         });
     }
     calls
-}
-
-/// Replaces the names of topics with their IDs, at any depth.
-fn with_topic_ids(fields: Vec<Field>) -> Vec<Field> {
-    let fields = fields.into_iter().map(|field| match field.kind {
-        Kind::Message(inner) => Field {
-            kind: Kind::Message(with_topic_ids(inner)),
-            ..field
-        },
-        Kind::Text if field.name == "name" => Field {
-            name: "topic_id".to_owned(),
-            kind: Kind::Uuid,
-            ..field
-        },
-        _ => field,
-    });
-    fields.collect()
 }
 
 /// Where cargo has unpacked the messages of the crate.
@@ -209,9 +158,7 @@ fn fields(source: &str, structure: &str, version: i16, nearest: i16) -> Vec<Fiel
             declarations.push(declaration);
         }
     }
-    for (owner, only_version, position, declaration) in
-        REMOVED_FIELDS.into_iter().chain(NEWER_FIELDS)
-    {
+    for (owner, only_version, position, declaration) in REMOVED_FIELDS {
         if owner == structure && version == only_version {
             declarations.insert(position, declaration);
         }

@@ -1,14 +1,12 @@
 //! Every version of every API that ApiVersions lists.
 
-mod newer_versions;
-
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cluster_tests::hostile::batch;
 use futures::future::join_all;
 use kafka_protocol::messages::{self as m, ApiKey, BrokerId, GroupId, TopicName};
-use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message, Request, StrBytes};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use quorate_auth::Operation::{
     Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
 };
@@ -18,14 +16,11 @@ use quorate_types::Endpoint;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
-use uuid::fmt::Hyphenated;
 
 use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
 
 /// The error codes for a topic, a group, the cluster and a transactional id.
 const REFUSALS: [i16; 4] = [29, 30, 31, 53];
-/// The beginning of a topic name that [`encode`] replaces with a topic ID.
-const BY_ID: &str = "by-id:";
 
 /// A message with some fields. Those that a version lacks must be left at their defaults.
 macro_rules! with {
@@ -67,26 +62,6 @@ async fn exchange(stream: &mut TcpStream, request: &[u8]) -> Option<Bytes> {
     Some(response.into())
 }
 
-/// Encodes the body of a request. The library lacks version 10 of OffsetCommit and OffsetFetch, which is version 9 with topic
-/// IDs instead of names. Such a request has [`BY_ID`] and the ID's text as the name of its topic.
-fn encode<R: Request>(request: &R, version: i16) -> Vec<u8> {
-    let mut body = Vec::new();
-    request
-        .encode(&mut body, version.min(R::VERSIONS.max))
-        .unwrap_or_else(|why| panic!("API {} version {version}: {why}", R::KEY));
-
-    newer_versions::upgrade_request(R::KEY, version, &mut body);
-
-    let mut windows = body.windows(BY_ID.len());
-    if let Some(start) = windows.position(|window| window == BY_ID.as_bytes()) {
-        let end = start + BY_ID.len() + Hyphenated::LENGTH;
-        let id = Uuid::try_parse_ascii(&body[start + BY_ID.len()..end]).unwrap();
-        // One byte with the length precedes the name.
-        body.splice(start - 1..end, id.into_bytes());
-    }
-    body
-}
-
 pub async fn call<R: Request>(
     stream: &mut TcpStream,
     version: i16,
@@ -100,11 +75,12 @@ pub async fn call<R: Request>(
     header
         .encode(&mut bytes, R::header_version(version))
         .unwrap();
-    bytes.extend(encode(request, version));
+    request
+        .encode(&mut bytes, version)
+        .unwrap_or_else(|why| panic!("API {} version {version}: {why}", R::KEY));
     let mut response = exchange(stream, &bytes).await?;
     m::ResponseHeader::decode(&mut response, R::Response::header_version(version)).unwrap();
-    let mut body = newer_versions::downgrade_response(R::KEY, version, response);
-    Some(R::Response::decode(&mut body, version.min(R::Response::VERSIONS.max)).unwrap())
+    Some(R::Response::decode(&mut response, version).unwrap())
 }
 
 async fn connect(node: &Endpoint, actor: &Actor) -> TcpStream {
@@ -350,9 +326,11 @@ impl Probe<'_> {
         let (may, reads) = (|operation| actor.has(Group, operation), actor.has(Topic, Read));
         let (name, group, member) = (TopicName(text(&actor.topic)), || GroupId(text(&actor.group)), text("unknown"));
         let missing = GroupId(text("rights-missing"));
-        let id = Uuid::from_slice(&actor.topic_id).unwrap().to_string();
+        let id = Uuid::from_slice(&actor.topic_id).unwrap();
         // From version 10 on, offset requests and their responses identify a topic by its ID.
-        let (offsets_topic, shown_topic) = if version >= 10 { (TopicName(text(&format!("{BY_ID}{id}"))), &id) } else { (name.clone(), &actor.topic) };
+        let offsets_topic = since(version < 10, name.clone());
+        let offsets_id = since(version >= 10, id);
+        let shown_topic = &if version >= 10 { id.to_string() } else { actor.topic.clone() };
         match key {
             ApiKey::FindCoordinator => {
                 let (one, several) = (since(version < 4, group().0), since(version >= 4, vec![group().0]));
@@ -371,12 +349,12 @@ impl Probe<'_> {
             }
             ApiKey::OffsetCommit => {
                 let partitions = [with!(m::offset_commit_request::OffsetCommitRequestPartition {})];
-                let topic = with!(m::offset_commit_request::OffsetCommitRequestTopic { name: offsets_topic, partitions: partitions });
+                let topic = with!(m::offset_commit_request::OffsetCommitRequestTopic { name: offsets_topic, topic_id: offsets_id, partitions: partitions });
                 self.ask(with!(m::OffsetCommitRequest { group_id: group(), topics: [topic] }), may(Read) && reads).await;
             }
             ApiKey::OffsetFetch => {
                 let old = vec![with!(fetch::OffsetFetchRequestTopic { name: name, partition_indexes: [0] })];
-                let new = vec![with!(fetch::OffsetFetchRequestTopics { name: offsets_topic, partition_indexes: [0] })];
+                let new = vec![with!(fetch::OffsetFetchRequestTopics { name: offsets_topic, topic_id: offsets_id, partition_indexes: [0] })];
                 for is_named in [true, version < 2] {
                     let request = match version {
                         ..8 => with!(m::OffsetFetchRequest { group_id: group(), topics: is_named.then(|| old.clone()) }),

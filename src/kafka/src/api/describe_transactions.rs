@@ -355,6 +355,6 @@ pub(crate) async fn write_markers(
                 .with_topics(results.collect()),
         );
     }
-    // The library lacks version 2, which has the same fields.
+    // Version 2 has the same fields.
     Ok(Body::of(&response, 1))
 }

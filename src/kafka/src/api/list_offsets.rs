@@ -107,8 +107,7 @@ pub(crate) async fn handle(
             .with_partitions(partitions.collect())
     });
     let response = ListOffsetsResponse::default().with_topics(topic_responses.collect());
-    // The library lacks version 11, which has the same fields.
-    Ok(Body::of(&response, version.min(10)))
+    Ok(Body::of(&response, version))
 }
 
 /// Encodes version 0, which has a list of offsets for each partition. Its clients need only one offset in that list.

@@ -9,11 +9,9 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 use quorate_auth::{Operation, Resource};
 
 use crate::api::{PartitionFilter, outcome, text, topic_name};
-use crate::errors::NONE;
-use crate::reader::{Decoded, Encoding, Reader};
+use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
-use crate::writer::Writer;
 
 /// Reported if the size of the disk is unknown.
 const UNKNOWN: i64 = -1;
@@ -42,7 +40,7 @@ pub(crate) async fn handle(
             0
         };
         let response = DescribeLogDirsResponse::default().with_error_code(code);
-        return Ok(Body::of(&response, version.min(4)));
+        return Ok(Body::of(&response, version));
     }
 
     let image = session.caller.metadata();
@@ -77,36 +75,11 @@ pub(crate) async fn handle(
         .with_topics(topics.collect())
         .with_total_bytes(disk.map_or(UNKNOWN, |space| signed(space.size)))
         .with_usable_bytes(disk.map_or(UNKNOWN, |space| signed(space.free)));
-    if version < 5 {
-        let response = DescribeLogDirsResponse::default().with_results(vec![directory]);
-        return Ok(Body::of(&response, version));
-    }
 
     // Like a cordoned directory in Kafka (KIP-1066), a node that is being drained receives no new replicas.
     let broker = image.broker(session.gateway().me());
-    let is_cordoned = broker.is_some_and(|broker| !broker.mark.stays());
-    Ok(version_5_response(&directory, is_cordoned))
-}
-
-/// Encodes version 5, which the library lacks.
-fn version_5_response(directory: &DescribeLogDirsResult, is_cordoned: bool) -> Body {
-    let mut out = Writer::new(Encoding::Flexible);
-    // The throttle time.
-    out.i32(0);
-    out.i16(NONE);
-
-    out.count(Some(1));
-    out.i16(directory.error_code);
-    out.string(&directory.log_dir);
-    out.count(Some(directory.topics.len()));
-    for topic in &directory.topics {
-        out.structure(topic, 4);
-    }
-    out.i64(directory.total_bytes);
-    out.i64(directory.usable_bytes);
-    out.bool(is_cordoned);
-    out.tags(&[]);
-
-    out.tags(&[]);
-    Body::new(out, None)
+    let is_cordoned = version >= 5 && broker.is_some_and(|broker| !broker.mark.stays());
+    let results = vec![directory.with_is_cordoned(is_cordoned)];
+    let response = DescribeLogDirsResponse::default().with_results(results);
+    Ok(Body::of(&response, version))
 }

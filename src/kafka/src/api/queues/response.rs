@@ -1,4 +1,4 @@
-//! Encodes the responses of ShareFetch and ShareAcknowledge. The `kafka-protocol` crate lacks their version 2.
+//! Encodes the responses of ShareFetch and ShareAcknowledge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;

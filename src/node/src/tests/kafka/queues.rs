@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use crate::tests::kafka::{KafkaClient, name, text};
 
-/// The API keys and versions that `kafka-protocol` cannot encode yet. `clusters/rights.rs` and `.ci/kafka queues` try them.
+/// The API keys and versions that these tests do not send. `clusters/rights.rs` and `.ci/kafka queues` try them.
 pub(crate) const NEWER_VERSIONS: [(i16, i16); 6] = [
     (ApiKey::ListOffsets as i16, 11),
     (ApiKey::WriteTxnMarkers as i16, 2),
