@@ -300,7 +300,11 @@ impl World {
                 && self.answers_calls_of(reply.process.0, *node)
             {
                 let views = process.replicas.iter().map(|(id, it)| (*id, it.view));
-                let led = views.filter(|(_, view)| view.leading.is_some());
+                let image = &self.quorum.images[process.image];
+                let led = views.filter(|(id, view)| {
+                    let epoch = image.partition(id).map(|it| it.leader_epoch);
+                    epoch.is_some() && view.check_leading(epoch).is_ok()
+                });
                 ranges.extend(led.map(|(id, view)| (id, view.log_start..view.high_watermark)));
             }
         }

@@ -192,7 +192,9 @@ fn committed_ranges(gateway: &Gateway, link: &LinkName) -> Vec<(TopicPartition, 
     // A new leader may not know the latest offset yet, but everything below its high watermark is committed (R10).
     let range = |id: TopicPartition| {
         let view = gateway.broker().read_view(&id)?;
-        view.leading?;
+        // A replica loop that is stuck still shows a leadership that has ended.
+        let leader_epoch = image.partition(&id)?.leader_epoch;
+        view.check_leading(Some(leader_epoch)).ok()?;
         Some((id, view.log_start..view.high_watermark))
     };
     partitions.filter_map(|(id, _)| range(id)).collect()
