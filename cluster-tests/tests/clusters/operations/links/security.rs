@@ -43,7 +43,10 @@ async fn a_link_logs_in_and_copies_acls_and_needs_a_super_user() {
     );
 
     let folder = credentials.path().join("dr");
-    let create = format!("link create dr --source {}", joined(&source.addresses));
+    let create = format!(
+        "link create dr --topics orders --source {}",
+        joined(&source.addresses)
+    );
     assert_error(&run(&standby, &create).await, "TLS");
     for arguments in [
         &format!("user create mirror --folder {}", folder.display()),

@@ -18,7 +18,7 @@ fn healthy_link() -> LinkDescription {
         "name": "old", "created_index": 1, "recovery_point": null, "retired_topics": [],
         "last_round": { "coordinator_epoch": 0, "step": 0 },
         "settings": {
-            "bootstrap": [], "source_cluster_id": "a", "topics": [], "exclude": [], "groups": [],
+            "bootstrap": [], "source_cluster_id": "a", "requires_tls": false, "topics": [], "exclude": [], "groups": [],
             "replication_factor": 1, "topic_config": {}, "max_rate": null
         }
     }"#;
