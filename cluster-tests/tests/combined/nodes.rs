@@ -13,8 +13,8 @@ use quorate::{LocalCluster, LocalClusterOptions, NodePlan, NodeState};
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_proto::v1;
 use quorate_types::{Endpoint, NodeId};
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -134,7 +134,7 @@ impl Nodes {
         );
 
         // All nodes first start through one launcher, so all machines begin with the same boot id.
-        let first_boot = StdRng::from_rng(rng);
+        let boot_seed = rng.random();
         let mut hosts = BTreeMap::new();
         for plan in &plans {
             let data = directory.path().join(format!("node-{}", plan.node));
@@ -145,7 +145,7 @@ impl Nodes {
                 has_power: true,
                 is_upgraded: false,
             };
-            host.machine.boot(&mut first_boot.clone());
+            host.machine.boot(&mut StdRng::from_seed(boot_seed));
             hosts.insert(plan.node, host);
         }
 
