@@ -104,7 +104,12 @@ async fn upload_stores_everything_and_names_what_it_cannot() {
 #[tokio::test]
 async fn a_source_recognizes_its_standby_and_the_standby_shows_its_link() {
     let (source, standby) = tokio::join!(start_with_topics(1), DevCluster::start(BINARY, 1));
-    assert_eq!(protection_of(&source, "history").await["protected"], "yes");
+    // A new cluster cannot upload until it has confirmed its first claim (TS-31), and says so.
+    eventually("the first claim on the store", || async {
+        let entry = protection_of(&source, "history").await;
+        (entry["protected"] == "yes").then_some(()).ok_or(entry)
+    })
+    .await;
     assert_eq!(protection_of(&source, "local").await["protected"], "no");
 
     let node = &standby.addresses[0];
