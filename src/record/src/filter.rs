@@ -380,7 +380,7 @@ fn parse_json(record: &Record) -> Option<Value> {
     if value.len() > MAX_JSON_ITEMS && items.nth(MAX_JSON_ITEMS).is_some() {
         return None;
     }
-    serde_json::from_slice(value).ok()
+    quorate_types::parse_json(value).ok()
 }
 
 impl Candidate<'_> {

@@ -417,6 +417,14 @@ pub enum Bug {
     SkipDivergenceCheck,
     /// A link overwrites the offsets of a group that clients of this cluster have used (violates LK-13).
     OverwriteMovedGroup,
+    /// A schema is stored although its subject has changed since the compatibility check (violates SR-2).
+    AnySchemaRevision,
+    /// A new schema gets the ID after the highest stored one, which a deleted schema may have had (violates SR-3).
+    ReuseSchemaId,
+    /// A recovery does not skip schema IDs (violates SR-3).
+    KeepSchemaIds,
+    /// A node says that a schema does not exist without confirming that its image is current (violates SR-13).
+    UnconfirmedUnknownSchema,
 }
 
 #[cfg(all(test, debug_assertions))]

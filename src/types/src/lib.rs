@@ -5,7 +5,6 @@
 //! unless a name ends in `_inclusive`.
 
 mod bugs;
-mod byte_size;
 mod cluster_time;
 mod compression;
 mod endpoint;
@@ -13,18 +12,19 @@ mod error_code;
 mod groups;
 mod ids;
 mod invalid_value;
+mod json;
 mod lanes;
 mod modes;
 mod names;
 mod numbers;
 mod request_error;
+mod schemas;
 mod time;
 mod transactions;
 mod units;
 pub mod words;
 
 pub use bugs::{Bug, BugGuard, is_injected};
-pub use byte_size::ByteSize;
 pub use cluster_time::ClusterTime;
 pub use compression::{Compression, UnknownCompression};
 pub use endpoint::{Endpoint, InvalidEndpoint};
@@ -32,6 +32,7 @@ pub use error_code::ErrorCode;
 pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
 pub use invalid_value::InvalidValue;
+pub use json::parse_json;
 pub use lanes::{Lanes, LoopCount};
 pub use modes::{Acks, Durability, TimestampType};
 pub use names::{InvalidLinkName, InvalidTopicName, LinkName, TopicName};
@@ -41,7 +42,12 @@ pub use numbers::{
     SubscriptionId, Term, Timestamp,
 };
 pub use request_error::{CurrentLeader, LostRange, RequestError};
+pub use schemas::{
+    CompatibilityLevel, Fingerprint, InvalidSubjectName, RecordPart, RegistryMode, SchemaGuid,
+    SchemaId, SchemaKey, SchemaReference, SchemaType, SchemaVersion, SubjectName,
+};
 pub use transactions::{Decision, Isolation, ProducerOwner, TransactionKey};
+pub use units::byte_size::ByteSize;
 pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// The record header that delays a record's first delivery in a queue. Its value is a time in milliseconds since the Unix

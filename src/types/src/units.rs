@@ -1,5 +1,7 @@
 //! Parses and formats durations and sizes with units, such as `500ms` and `64KiB`.
 
+pub(crate) mod byte_size;
+
 use std::time::Duration;
 
 use crate::InvalidValue;

@@ -112,7 +112,7 @@ impl TokenKeys {
     /// `discovered_issuer` is the issuer's name in its own discovery document, which tokens may use as `iss`. It differs
     /// from the configured URL if the nodes reach the issuer by an internal name.
     pub fn parse(json: &[u8], discovered_issuer: Option<&str>) -> Option<Self> {
-        let set: Value = serde_json::from_slice(json).ok()?;
+        let set = quorate_types::parse_json(json).ok()?;
         let usable = set["keys"].as_array()?.iter().filter_map(SigningKey::parse);
         let keys: Vec<_> = usable.take(MAX_KEYS).collect();
 
@@ -177,8 +177,7 @@ impl TokenKeys {
                 .decode(part.trim_end_matches('='))
                 .map_err(|_| MALFORMED)
         };
-        let json =
-            |part: &str| serde_json::from_slice::<Value>(&decode(part)?).map_err(|_| MALFORMED);
+        let json = |part: &str| quorate_types::parse_json(&decode(part)?).map_err(|_| MALFORMED);
 
         let token = str::from_utf8(token).map_err(|_| MALFORMED)?;
         let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;

@@ -202,7 +202,7 @@ impl IssuerKeys {
             Some(url) => url,
             None => {
                 let address = issuer.discovery_url();
-                discovery = serde_json::from_slice(&get(&address).await?).unwrap_or_default();
+                discovery = quorate_types::parse_json(&get(&address).await?).unwrap_or_default();
                 let missing_uri = || DownloadError::NoKeysUrl(address);
                 discovery["jwks_uri"].as_str().ok_or_else(missing_uri)?
             }
