@@ -15,7 +15,12 @@ const LAYERS: [&[&str]; 12] = [
         "quorate-macros",
         "quorate-os",
     ],
-    &["quorate-record", "quorate-config", "quorate-auth"],
+    &[
+        "quorate-record",
+        "quorate-schema",
+        "quorate-config",
+        "quorate-auth",
+    ],
     &[
         "quorate-wire",
         "quorate-net",
@@ -48,7 +53,8 @@ const LAYERS: [&[&str]; 12] = [
     &["cluster-tests"],
 ];
 
-const PURE_CRATES: [&str; 12] = [
+const PURE_CRATES: [&str; 13] = [
+    "quorate-schema",
     "quorate-balance",
     "quorate-auth",
     "quorate-types",

@@ -23,6 +23,8 @@ IGNORED_FILES = {
     # Zstandard offers a choice between its BSD license and the GPL. Quorate uses the former.
     "zstd-sys": re.compile(r"zstd/COPYING"),
 }
+# Crates that are published without the license file of their repository, and a crate of the same author under the same license.
+BORROWED_LICENSES = {"uuid-simd": "outref", "vsimd": "outref"}
 
 INTRODUCTION = """\
 Third-party notices for Quorate
@@ -31,6 +33,9 @@ The quorate executable contains the Rust crates below, and the libraries that
 they bundle. Their source code is unmodified, and is available from crates.io
 under the names and versions shown. RUST-LIBRARY-NOTICES.html covers the Rust
 standard library.
+
+It also contains the Protobuf declarations of google/type (Copyright Google
+LLC) and of confluent (Copyright Confluent Inc.), under the Apache License 2.0.
 
 The numbers in brackets refer to the license texts that follow the list.
 """
@@ -84,6 +89,10 @@ def license_texts(crate, crates):
         is_same_project = crate["repository"] and sibling["repository"] == crate["repository"]
         if is_same_project and sibling["license"] == crate["license"] and (texts := license_files(sibling)):
             return {f"{path} of {sibling['name']}, from the same repository": text for path, text in texts.items()}
+
+    for other in crates:
+        if other["name"] == BORROWED_LICENSES.get(crate["name"]) and other["license"] == crate["license"]:
+            return {f"{path} of {other['name']}, by the same author": text for path, text in license_files(other).items()}
 
     # Unlike the MIT and BSD licenses, this one names no copyright holder, so every copy of it is the same.
     if is_satisfied(crate["license"], {"Apache-2.0"}):

@@ -35,7 +35,9 @@ const IGNORE_REASONS: [(&str, &str); 7] = [
 ];
 
 /// Where connections are opened. `foreign_server` looks for strangers at an address, and `minimal_replication` measures plain TCP.
-const OPENS_CONNECTIONS: [&str; 3] = [
+/// The URLs in `references` only name the drafts of JSON Schema.
+const OPENS_CONNECTIONS: [&str; 4] = [
+    "src/schema/src/json/references.rs",
     "src/net/",
     "src/client/src/foreign_server.rs",
     "src/workload/examples/minimal_replication.rs",

@@ -16,7 +16,7 @@ fn rules(line: &str) -> Vec<String> {
     let mut previous = "";
     for word in words.filter(|word| !word.is_empty()) {
         let is_console = previous.eq_ignore_ascii_case("console");
-        if ["LK", "OPS", "SEC", "TS", "TX"].contains(&previous)
+        if ["LK", "OPS", "SEC", "SR", "TS", "TX"].contains(&previous)
             && word.bytes().all(|byte| byte.is_ascii_digit())
         {
             rules.push(format!("{previous}-{word}"));
