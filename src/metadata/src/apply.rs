@@ -69,7 +69,7 @@ pub(crate) struct PendingImage<'a> {
 }
 
 impl<'a> PendingImage<'a> {
-    fn new(image: &'a mut MetadataImage, at: LogId, time: Timestamp) -> Self {
+    pub(crate) fn new(image: &'a mut MetadataImage, at: LogId, time: Timestamp) -> Self {
         Self {
             image,
             at,
@@ -106,7 +106,7 @@ impl<'a> PendingImage<'a> {
         self.image.history.record(subject, entry);
     }
 
-    fn run(&mut self, command: &Command) -> Outcome {
+    pub(crate) fn run(&mut self, command: &Command) -> Outcome {
         match command {
             Command::BootstrapCluster { cluster_id, level } => self.bootstrap(*cluster_id, *level),
             Command::RegisterBroker(register) => self.register(register),
@@ -178,6 +178,7 @@ impl<'a> PendingImage<'a> {
             Command::AlterStore(change) => self.alter_store(change),
             Command::RestoreTopic(restore) => self.restore_topic(restore),
             Command::AlterLinks(change) => self.alter_links(change),
+            Command::AlterSchemas(change) => self.alter_schemas(change),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::command::{Envelope, Outcome};
 use crate::features::{UnknownLevel, check_level};
 use crate::image::MetadataImage;
 
-pub(crate) const VERSION: u8 = 13;
+pub(crate) const VERSION: u8 = 14;
 
 /// An error while decoding an envelope or an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -113,7 +113,9 @@ impl MetadataImage {
     pub fn encode(&self) -> Vec<u8> {
         // The result can have hundreds of megabytes, and a buffer that grows holds them twice for a moment. The accounts
         // overestimate the largest parts, but capacity that is never written takes no memory.
-        let capacity = self.group_accounts.bytes.total() + self.topic_accounts.bytes.total();
+        let capacity = self.group_accounts.bytes.total()
+            + self.topic_accounts.bytes.total()
+            + self.schemas.used_bytes();
         let mut bytes = Vec::with_capacity(capacity as usize);
         serde_json::to_writer(&mut bytes, &self.to_stored())
             .expect("metadata types have string keys only");

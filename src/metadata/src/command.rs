@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use quorate_auth::{SecurityChange, Tenant};
 use quorate_types::{
     BootId, BrokerEpoch, ClusterId, DirectoryId, Endpoint, ErrorCode, Incarnation, LeaderEpoch,
-    LoopCount, NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, Term,
-    Timestamp, TopicId, TopicName, TopicPartition,
+    LoopCount, NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, SchemaId,
+    SchemaVersion, Term, Timestamp, TopicId, TopicName, TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,7 @@ use crate::image::moves::ReplicaChange;
 use crate::image::partition::is_log_start;
 use crate::limits::ledger::is_privileged;
 use crate::links::command::LinkChange;
+use crate::schemas::command::SchemaChange;
 
 /// The position of an entry in the metadata log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -539,6 +540,8 @@ pub enum Command {
     RestoreTopic(RestoreTopic),
     /// Changes a link or its mirrors (LK-1).
     AlterLinks(Box<LinkChange>),
+    /// Changes the schema registry (SR-1).
+    AlterSchemas(Box<SchemaChange>),
 }
 
 /// The reason why a command was refused.
@@ -591,6 +594,13 @@ pub enum Outcome {
     Transactions {
         /// The result of each change, in order.
         results: Vec<TransactionResult>,
+    },
+    /// A subject has the schema that was registered or imported.
+    Schema {
+        /// The schema's ID.
+        id: SchemaId,
+        /// The version that has it.
+        version: SchemaVersion,
     },
     /// The command was refused and changed nothing.
     Refused(Refusal),

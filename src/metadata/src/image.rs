@@ -53,6 +53,7 @@ use crate::image::transactions::Transactions;
 use crate::limits::group_accounts::GroupAccounts;
 use crate::limits::topic_accounts::TopicAccounts;
 use crate::links::state::Links;
+use crate::schemas::state::Schemas;
 
 /// All metadata of the cluster as of one entry of the metadata log.
 #[derive(Debug, Clone, PartialEq)]
@@ -73,6 +74,7 @@ pub struct MetadataImage {
     pub(crate) partitions: OrdMap<TopicPartition, Arc<Registration>>,
     pub(crate) store: StoreState,
     pub(crate) links: Links,
+    pub(crate) schemas: Schemas,
     pub(crate) origins: Origins,
     pub(crate) next_producer_id: u64,
     pub(crate) producer_epochs: ProducerEpochs,
@@ -121,6 +123,7 @@ impl MetadataImage {
             partitions: OrdMap::new(),
             store: StoreState::default(),
             links: Links::default(),
+            schemas: Schemas::default(),
             origins: OrdMap::new(),
             next_producer_id: 0,
             producer_epochs: ProducerEpochs::default(),
@@ -181,6 +184,11 @@ impl MetadataImage {
     /// The links to other clusters, and their mirrors.
     pub fn links(&self) -> &Links {
         &self.links
+    }
+
+    /// The schema registry.
+    pub fn schemas(&self) -> &Schemas {
+        &self.schemas
     }
 
     /// The effective cluster settings, including defaults.

@@ -14,6 +14,7 @@ mod features;
 mod image;
 mod limits;
 mod links;
+mod schemas;
 #[cfg(test)]
 mod test_cluster;
 
@@ -87,3 +88,9 @@ pub use links::state::{
     MirrorState, RoundId,
 };
 pub use quorate_auth::{Secret, Tenant};
+pub use schemas::command::{ImportedVersion, NewSchema, SchemaChange, SchemaDeletion};
+pub use schemas::refusal::SchemaRefusal;
+pub use schemas::state::{
+    Baseline, Freshness, MAX_DEPENDENCIES, MAX_SCHEMA_BYTES, SchemaContent, SchemaLookup, Schemas,
+    StoredSchema, Subject, SubjectVersion, VersionScope,
+};

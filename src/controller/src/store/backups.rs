@@ -31,12 +31,13 @@ struct WrittenBackup {
     is_pruned: bool,
 }
 
-/// Whether topics, users, ACLs, settings or writer IDs differ, which are backed up without waiting for `store-interval`.
+/// Whether topics, users, ACLs, schemas, settings or writer IDs differ, which are backed up without waiting for `store-interval`.
 fn has_urgent_change(old: &MetadataImage, new: &MetadataImage) -> bool {
     // `ptr_eq` is a shortcut that skips the comparison of an unchanged map.
     let have_topics_changed = !old.topics().ptr_eq(new.topics()) && old.topics() != new.topics();
     have_topics_changed
         || old.security() != new.security()
+        || old.schemas().revision() != new.schemas().revision()
         || old.config() != new.config()
         || old.topic_defaults() != new.topic_defaults()
         || old.store().ownership.writers != new.store().ownership.writers

@@ -35,6 +35,7 @@ const INDEX_JUMP: u64 = 1 << 32;
 const PRODUCER_ID_JUMP: u64 = 1 << 32;
 const PRODUCER_NUMBER_JUMP: u64 = 1 << 30;
 const EPOCH_JUMP: u32 = 1 << 20;
+const SCHEMA_ID_JUMP: u32 = 1 << 20;
 
 /// The maximum number of jumps in a cluster's life. The 41 bits of a producer ID's serial number have room for 512.
 const MAX_JUMPS: u64 = 500;
@@ -163,6 +164,9 @@ impl MetadataImage {
         image.producer_epochs.forget_below(image.next_producer_id);
         image.transactions.next_number +=
             jumps.distance(PRODUCER_NUMBER_JUMP, Bug::KeepProducerNumbers);
+        image
+            .schemas
+            .skip_ids(jumps.distance(SCHEMA_ID_JUMP, Bug::KeepSchemaIds));
         image.recover_groups(jumps);
 
         let mut pending = PendingImage::new(&mut image, at, recovery.time);

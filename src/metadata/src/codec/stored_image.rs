@@ -34,6 +34,7 @@ use crate::limits::group_accounts::GroupAccounts;
 use crate::limits::ledger::is_privileged;
 use crate::limits::topic_accounts::TopicAccounts;
 use crate::links::state::StoredLinks;
+use crate::schemas::StoredSchemas;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -91,6 +92,8 @@ pub(crate) struct StoredImage {
     deleted_topics: Vec<(RaftIndex, StoredTopic, TopicRemains)>,
     #[serde(default, skip_serializing_if = "StoredLinks::is_empty")]
     links: StoredLinks,
+    #[serde(default, skip_serializing_if = "StoredSchemas::is_empty")]
+    schemas: StoredSchemas,
 }
 
 fn is_unset(security: &Security) -> bool {
@@ -183,6 +186,7 @@ impl MetadataImage {
             removed_directories: self.removed_directories.iter().copied().collect(),
             config: BTreeMap::clone(&self.config),
             links: (&self.links).into(),
+            schemas: (&self.schemas).into(),
             store_marker: self.store.marker,
             store_access: self.store.access.clone().into_iter().collect(),
             store_ownership: self.store.ownership.clone(),
@@ -260,6 +264,7 @@ impl MetadataImage {
             topic_defaults: Arc::new(topic_defaults),
             store,
             links: stored.links.into(),
+            schemas: stored.schemas.into(),
             partitions: stored.partitions.into_iter().collect(),
             origins: stored.origins.into_iter().collect(),
             next_producer_id: stored.next_producer_id,

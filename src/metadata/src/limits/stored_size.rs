@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use quorate_auth::{AclIdentity, Tenant};
-use quorate_types::{GroupId, InstanceId, MemberId, TopicName};
+use quorate_types::{GroupId, InstanceId, MemberId, SubjectName, TopicName};
 
 use crate::image::classic_members::ClassicMembers;
 use crate::image::group::{CommittedOffset, Member};
 use crate::image::topic::Topic;
+use crate::schemas::state::SchemaContent;
 
 /// The largest snapshot that a node accepts, in bytes.
 pub const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
@@ -26,6 +27,8 @@ pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
+/// The limit for all schemas and subjects (SR-5).
+pub(crate) const MAX_REGISTRY_BYTES: u64 = 64 << 20;
 /// The number of open records of all queues at which leaders stop reading new ones. They take two fifths of
 /// [`MAX_GROUP_BYTES`].
 pub(crate) const MAX_TOTAL_OPEN_RECORDS: u64 = 1_000_000;
@@ -39,6 +42,7 @@ const _: () = assert!(
         + MAX_TOPIC_BYTES
         + MAX_PRODUCER_BYTES
         + MAX_STAGED_BYTES
+        + MAX_REGISTRY_BYTES
         + MAX_ABORTS * ABORT_BYTES
         <= MAX_SNAPSHOT_BYTES / 4 * 3
 );
@@ -70,6 +74,10 @@ const PARTITION_BYTES: u64 = 2_048;
 const REPLICA_BYTES: u64 = 192;
 /// One partition's remote log, with a full plan and two runs.
 const REMOTE_LOG_BYTES: u64 = 2_048;
+const SCHEMA_BYTES: u64 = 320;
+const SCHEMA_REFERENCE_BYTES: u64 = 64;
+const SUBJECT_BYTES: u64 = 192;
+const SUBJECT_VERSION_BYTES: u64 = 128;
 
 /// The length of a JSON string, with its quotes and a comma.
 pub(crate) fn string_bytes(text: &str) -> u64 {
@@ -198,4 +206,27 @@ pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
         + event_count * TOPIC_EVENT_BYTES
         + u64::from(topic.partitions) * (PARTITION_BYTES + remote_log_bytes)
         + total_replica_count * REPLICA_BYTES
+}
+
+pub(crate) fn schema_bytes(content: &SchemaContent, tenant: &Tenant) -> u64 {
+    let references = content.references.iter().map(|reference| {
+        SCHEMA_REFERENCE_BYTES
+            + string_bytes(&reference.name)
+            + string_bytes(reference.subject.as_str())
+    });
+
+    SCHEMA_BYTES
+        + string_bytes(&content.text)
+        + content.metadata.as_deref().map_or(0, string_bytes)
+        + references.sum::<u64>()
+        + tenant_bytes(tenant)
+}
+
+/// The size of a subject without its versions.
+pub(crate) fn subject_bytes(name: &SubjectName, tenant: &Tenant) -> u64 {
+    SUBJECT_BYTES + string_bytes(name.as_str()) + tenant_bytes(tenant)
+}
+
+pub(crate) fn version_bytes(tenant: &Tenant) -> u64 {
+    SUBJECT_VERSION_BYTES + tenant_bytes(tenant)
 }

@@ -55,6 +55,8 @@ pub struct LinkSettings {
     pub topic_config: BTreeMap<String, String>,
     /// The limit on the bytes per second that each node fetches. It is at least 1.
     pub max_rate: Option<u64>,
+    /// The URL of the source's schema registry, whose schemas are imported (SR-15). It has no user name or password.
+    pub registry: Option<String>,
 }
 
 /// Orders the commands of a link's coordinators, so that a delayed one cannot undo a newer one (LK-11).

@@ -44,6 +44,7 @@ pub(crate) fn link_settings() -> LinkSettings {
         replication_factor: 3,
         topic_config: BTreeMap::new(),
         max_rate: None,
+        registry: None,
     }
 }
 

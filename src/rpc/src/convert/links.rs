@@ -48,6 +48,7 @@ pub(crate) fn request_from_proto(
         replication_factor: settings.replication_factor,
         topic_config: settings.topic_config.into_iter().collect(),
         max_rate: settings.max_rate,
+        registry: settings.registry.clone(),
     };
     Ok((name_from_proto(&request.name)?, settings))
 }
@@ -101,6 +102,7 @@ fn settings(settings: &LinkSettings) -> v1::LinkSettings {
         replication_factor: settings.replication_factor,
         topic_config: settings.topic_config.clone().into_iter().collect(),
         max_rate: settings.max_rate,
+        registry: settings.registry.clone(),
     }
 }
 
@@ -226,6 +228,8 @@ pub(crate) fn description(description: &LinkDescription) -> v1::LinkDescription 
         .problem
         .iter()
         .map(|problem| format!("rounds: {}", problem.message));
+    let schema_problem = rounds.schema_problem.iter();
+    let schema_problem = schema_problem.map(|problem| format!("schemas: {}", problem.message));
     let node_problems = description.node_problems.iter();
     let node_problems =
         node_problems.map(|(node, problem)| format!("node {node}: {}", problem.message));
@@ -249,7 +253,10 @@ pub(crate) fn description(description: &LinkDescription) -> v1::LinkDescription 
         groups: rounds.groups.iter().map(group).collect(),
         skipped_topics: rounds.skipped_topics.iter().map(skipped_topic).collect(),
         promotion_blockers: description.promotion_blockers(),
-        problems: round_problem.chain(node_problems).collect(),
+        problems: round_problem
+            .chain(schema_problem)
+            .chain(node_problems)
+            .collect(),
         limitations: rounds.features.map(limitations).unwrap_or_default(),
     }
 }

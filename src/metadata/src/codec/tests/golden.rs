@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 43;
+const COMMANDS: usize = 44;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -67,6 +67,7 @@ fn number(command: &Command) -> usize {
         Command::ReportExpiries { .. } => 40,
         Command::StartQueue(_) => 41,
         Command::AlterLinks(_) => 42,
+        Command::AlterSchemas(_) => 43,
     }
 }
 

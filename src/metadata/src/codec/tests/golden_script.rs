@@ -5,6 +5,7 @@ mod links;
 mod moves;
 mod remote_logs;
 mod reports;
+mod schemas;
 mod security;
 mod topic_defaults;
 mod transactions;
@@ -187,6 +188,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     remote_logs::remote_logs(&mut life);
     topic_defaults::topic_defaults(&mut life);
     links::links(&mut life);
+    schemas::schemas(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {

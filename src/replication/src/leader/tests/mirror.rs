@@ -38,6 +38,7 @@ impl Cluster {
             replication_factor: 3,
             topic_config: BTreeMap::new(),
             max_rate: None,
+            registry: None,
         };
         self.change_link(LinkChange::Create {
             link: link(),

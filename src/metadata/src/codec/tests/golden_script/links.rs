@@ -39,6 +39,7 @@ fn definitions(life: &mut Life) {
         replication_factor: 1,
         topic_config: config(&[("durability", "page-cache")]),
         max_rate: Some(1 << 20),
+        registry: Some("http://registry:8081".to_owned()),
         ..link_settings()
     };
     let link = link();
