@@ -61,6 +61,7 @@ use crate::remote::changes::RemoteChanges;
 use crate::replicas::hosted::{HostedPartition, HostedReplica, HostedReplicas};
 use crate::replicas::mailbox::{Mail, Mailboxes};
 use crate::replicas::threads::LoopThreads;
+use crate::schemas::SchemaCache;
 use crate::streams::follower_queue::BudgetsByFollower;
 use crate::streams::lost_leaders::LostLeaders;
 use crate::streams::receiver::{MessagesToFollower, follower_stream};
@@ -140,6 +141,9 @@ struct BrokerInner {
     tails: Arc<TailBudget>,
     timestamp_lookups: WorkQueue,
     recompressions: WorkQueue,
+    /// Checks records against their schemas. It is separate, so that a slow schema cannot delay other topics.
+    validations: WorkQueue,
+    schema_cache: SchemaCache,
     store: Option<Store>,
     remote_cache: Arc<RemoteCache>,
     remote_changes: Arc<RemoteChanges>,

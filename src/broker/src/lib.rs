@@ -18,6 +18,7 @@ mod progress;
 mod quorum;
 mod remote;
 mod replicas;
+mod schemas;
 mod streams;
 mod totals;
 mod transport;
@@ -41,6 +42,7 @@ pub use quorum::lifecycle::{LifecycleConfig, ShutdownOutcome};
 pub use remote::status::{RemoteStatus, UnreadableObject};
 pub use replicas::hosted::{HostedPartition, TopicUsage};
 pub use replicas::standbys::StandbyFetch;
+pub use schemas::{SchemaCache, schema_source};
 pub use streams::receiver::MessagesToFollower;
 pub use totals::{LATENCY_BUCKETS, Totals, latency_bucket_start};
 pub use transport::{

@@ -76,6 +76,15 @@ pub struct CleanupPolicy {
     pub compacts: bool,
 }
 
+/// The subjects whose schemas a topic with schema validation accepts (SR-18).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValidationSubject {
+    /// `TOPIC-key` for keys, and `TOPIC-value` for values.
+    Topic,
+    /// Any subject.
+    Any,
+}
+
 /// A ratio in millionths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Millionths(pub u64);
@@ -112,6 +121,7 @@ fields! { text;
     }) => ConsoleMode;
     Some(if text == "CreateTime" { Self::CreateTime } else { Self::LogAppendTime }) => TimestampType;
     Some(if text == "fsync" { Self::Fsync } else { Self::PageCache }) => Durability;
+    Some(if text == "any" { Self::Any } else { Self::Topic }) => ValidationSubject;
     Some(Self { deletes: text.contains("delete"), compacts: text.contains("compact") }) => CleanupPolicy;
     text.parse().ok().map(|ratio: f64| Self((ratio * 1e6) as u64)) => Millionths;
     if text == "uncompressed" { Some(Self::None) } else { text.parse().ok() } => Compression;

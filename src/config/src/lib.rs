@@ -22,7 +22,7 @@ mod topic;
 mod topic_setting;
 
 pub use cluster::{BalanceMode, ClusterSettings};
-pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
+pub use fields::{CleanupPolicy, ConsoleMode, Millionths, ValidationSubject};
 pub use group::values::{BackoffMode, QueueStart};
 pub use group::{
     GROUP_SETTINGS, GroupDefault, GroupSetting, GroupSettings, MemberTimeouts, NodeGroupSettings,

@@ -13,7 +13,7 @@ use quorate_types::{
     Compression, Durability, InvalidValue, TimestampType, parse_bytes, parse_duration,
 };
 
-use crate::fields::{CleanupPolicy, Millionths, settings};
+use crate::fields::{CleanupPolicy, Millionths, ValidationSubject, settings};
 use crate::other_settings::{
     INTERNAL_SEGMENT_BYTES, KAFKA_SETTINGS, OLDER_AND_NEWER_SETTINGS, TIMESTAMP_DIFFERENCE,
     check_supported,
@@ -101,6 +101,14 @@ settings! {
     lz4_level: i32 = key("compression.lz4.level", TopicValue::Level(1..=17), "9");
     /// Compression level that the leader uses when compression.type is zstd
     zstd_level: i32 = key("compression.zstd.level", TopicValue::Level(-131_072..=22), "3");
+    /// Whether a key that is not null must name a schema that is registered for the topic
+    key_schema_validation: bool = key("confluent.key.schema.validation", TopicValue::Bool, "false");
+    /// Whether a value that is not null must name a schema that is registered for the topic
+    value_schema_validation: bool = key("confluent.value.schema.validation", TopicValue::Bool, "false");
+    /// Whether schema validation accepts only the subjects TOPIC-key and TOPIC-value, or any subject
+    validation_subject: ValidationSubject = key("schema.validation.subject", TopicValue::Word(&["topic", "any"]), "topic");
+    /// Whether schema validation also checks that each key or value matches its schema
+    payload_validation: bool = key("schema.validation.payload", TopicValue::Bool, "false");
 }
 
 impl TopicSetting {
@@ -160,6 +168,11 @@ impl TopicSettings {
         (level != -1).then_some(level)
     }
 
+    /// Whether the keys or the values of new records must name a registered schema (SR-18).
+    pub fn validates_schemas(&self) -> bool {
+        self.key_schema_validation || self.value_schema_validation
+    }
+
     /// Why the setting `name` has no effect on a topic with these settings, or `None` if it has one.
     pub fn why_no_effect(&self, name: &str) -> Option<&'static str> {
         let reason = match name {
@@ -185,6 +198,11 @@ impl TopicSettings {
             }
             "compression.zstd.level" if self.compression != Some(Compression::Zstd) => {
                 "compression.type is not zstd"
+            }
+            "schema.validation.subject" | "schema.validation.payload"
+                if !self.validates_schemas() =>
+            {
+                "neither confluent.key.schema.validation nor confluent.value.schema.validation is true"
             }
             _ => {
                 return TopicSetting::find(name)?

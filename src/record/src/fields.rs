@@ -121,15 +121,22 @@ pub(crate) fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError
 #[inline]
 pub(crate) fn skip_headers(source: &mut impl BufRead, count: usize) -> Result<(), BatchError> {
     for _ in 0..count {
-        let name_length = read_int(source)?;
-        if name_length < 0 {
-            return Err(BatchError::Records("a header has no name"));
-        }
-        skip(source, name_length)?;
-        let value_length = read_int(source)?;
-        skip(source, value_length)?;
+        skip_header(source)?;
     }
     Ok(())
+}
+
+/// Checks and skips a header, and returns the length of its name.
+#[inline]
+pub(crate) fn skip_header(source: &mut impl BufRead) -> Result<i32, BatchError> {
+    let name_length = read_int(source)?;
+    if name_length < 0 {
+        return Err(BatchError::Records("a header has no name"));
+    }
+    skip(source, name_length)?;
+    let value_length = read_int(source)?;
+    skip(source, value_length)?;
+    Ok(name_length)
 }
 
 /// Reads the number of a record's headers.

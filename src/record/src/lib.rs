@@ -27,7 +27,9 @@ mod tests;
 
 pub use batch::Batch;
 pub use builder::BatchBuilder;
-pub use check::{InvalidRecord, RecordDefect, RecordSummary};
+pub use check::{
+    CommonPrefix, CommonPrefixes, InvalidRecord, MAX_INVALID_RECORDS, RecordDefect, RecordSummary,
+};
 pub use epochs::LeaderEpochCache;
 pub use filter::{Filter, FilterError};
 pub use header::{BatchError, BatchHeader, HEADER_LEN, MARKER_LEN, Marker, ProducerTag};

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
-use quorate_types::{Offset, Timestamp};
+use quorate_types::{Offset, RecordPart, Timestamp};
 
 use crate::fields::{take_field, write_field};
 
@@ -27,6 +27,24 @@ impl Record {
     pub fn content_len(&self) -> usize {
         let len = |field: &Option<Bytes>| field.as_ref().map_or(0, Bytes::len);
         len(&self.key) + len(&self.value) + self.headers.encoded_len()
+    }
+
+    /// The key or the value, unless it is null.
+    #[inline]
+    pub fn part(&self, part: RecordPart) -> Option<&Bytes> {
+        match part {
+            RecordPart::Key => self.key.as_ref(),
+            RecordPart::Value => self.value.as_ref(),
+        }
+    }
+
+    /// The value of the header that names the schema of the key or the value (SR-16).
+    #[inline]
+    pub fn schema_header(&self, part: RecordPart) -> Option<Bytes> {
+        if self.headers.is_empty() {
+            return None;
+        }
+        self.headers.last_value(part.schema_header())
     }
 
     /// Returns a copy that has its own memory, and so does not keep the record's whole batch alive.

@@ -582,6 +582,16 @@ pub enum ProduceError {
     /// The topic is changing between a mirror and an ordinary topic (LK-14). Nothing was appended.
     #[error("the topic is being handed over by link {0}; try again")]
     Handover(LinkName),
+    /// This node's image would reject the batch's schemas, but may be stale (SR-18). Nothing was appended.
+    #[error(
+        "the metadata quorum could not confirm that the batch fails the topic's schema validation; try again"
+    )]
+    UnconfirmedSchema,
+    /// Checking the records against their schemas took too long (SR-18). Nothing was appended.
+    #[error(
+        "the records could not be checked in time (schema.validation.payload); send smaller batches"
+    )]
+    ValidationTimedOut,
     /// The disk failed.
     #[error("the log failed: {0}")]
     Storage(String),
@@ -598,6 +608,8 @@ impl ProduceError {
             Self::UnknownEpoch { .. } => ErrorCode::UnknownLeaderEpoch,
             Self::NotEnoughReplicas { .. }
             | Self::Handover(_)
+            | Self::UnconfirmedSchema
+            | Self::ValidationTimedOut
             | Self::TooManyTransactions(_)
             | Self::EarlierTransactionOpen(_) => ErrorCode::NotEnoughReplicas,
             Self::UnexpectedEnd { .. } => ErrorCode::UnexpectedEndOffset,

@@ -1,14 +1,19 @@
 //! The path of a produce request to the replica loop: reserving memory, validating the records, recompressing them with
 //! the topic's codec, and waiting for the response.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::Tenant;
 use quorate_config::TopicSettings;
+use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
-use quorate_record::{Batch, BatchError, InvalidRecord, Record, RecordDefect, RecordSummary};
+use quorate_record::{
+    Batch, BatchError, CommonPrefixes, InvalidRecord, MAX_INVALID_RECORDS, Record, RecordDefect,
+    RecordSummary,
+};
 use quorate_replication::{ProduceError, Produced, check_timestamp};
-use quorate_types::{Acks, Timestamp, TimestampType, TopicPartition};
+use quorate_types::{Acks, Timestamp, TimestampType, TopicId, TopicPartition};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -17,6 +22,8 @@ use crate::calls::{AccountedBy, ProduceCall, SizeLimit};
 use crate::clock::Clock;
 use crate::metrics::count_error;
 use crate::replicas::mailbox::Mail;
+use crate::schemas::SchemaCache;
+use crate::schemas::validation::{Rejection, are_prefixes_enough, find_rejection};
 
 /// The maximum uncompressed size of a batch that is recompressed.
 const DECOMPRESSED_MAX: usize = 64 << 20;
@@ -205,15 +212,23 @@ impl Broker {
         deadline: Duration,
         invalid_records: &mut Vec<InvalidRecord>,
     ) -> Result<(Batch, SharedPermit), ProduceError> {
-        let (batch, summary) = self.check_records(batch).await?;
         let image = self.inner.quorum.image();
-        let Some(topic) = image.topic(partition.topic_id) else {
+        let topic = image.topic(partition.topic_id);
+        // Dead letters keep the schemas of the topic that they come from.
+        let has_validation = size_limit == SizeLimit::Topic
+            && topic.is_some_and(|topic| topic.settings.validates_schemas());
+        let (batch, summary, prefixes) = self.check_records(batch, has_validation).await?;
+        let Some(topic) = topic else {
             return Ok((batch, memory));
         };
 
         let limit = size_limit.bytes(&topic.settings);
         self.check_for_topic(&batch, summary, &topic.settings, invalid_records)
             .await?;
+        if prefixes.is_some_and(|prefixes| !are_prefixes_enough(prefixes, topic, image.schemas())) {
+            Box::pin(self.check_schemas(&batch, summary, topic.id, invalid_records)).await?;
+        }
+
         let codec = topic
             .settings
             .compression
@@ -307,15 +322,116 @@ impl Broker {
         Ok(())
     }
 
-    async fn check_records(&self, batch: Batch) -> Result<(Batch, RecordSummary), ProduceError> {
-        let (summary, batch) = match batch.check_records(VALIDATED_INLINE_MAX) {
+    /// Rejects a batch with records that fail the topic's schema validation, and lists them in `invalid_records` (SR-18).
+    async fn check_schemas(
+        &self,
+        batch: &Batch,
+        summary: RecordSummary,
+        topic_id: TopicId,
+        invalid_records: &mut Vec<InvalidRecord>,
+    ) -> Result<(), ProduceError> {
+        let quorum = &self.inner.quorum;
+        if self
+            .validate(batch, summary, topic_id, quorum.image(), 1)
+            .await?
+            .is_none()
+        {
+            return Ok(());
+        }
+
+        // The producer may have registered its schema through another node a moment ago (R18).
+        let image = quorum
+            .fresh_image()
+            .await
+            .ok_or(ProduceError::UnconfirmedSchema)?;
+        match self
+            .validate(batch, summary, topic_id, image, MAX_INVALID_RECORDS)
+            .await?
+        {
+            Some(Rejection { records, message }) => {
+                *invalid_records = records;
+                Err(ProduceError::InvalidRecord(message))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Finds up to `limit` records that fail the schema validation of the topic in this image.
+    async fn validate(
+        &self,
+        batch: &Batch,
+        summary: RecordSummary,
+        topic_id: TopicId,
+        image: Arc<MetadataImage>,
+        limit: usize,
+    ) -> Result<Option<Rejection>, ProduceError> {
+        let Some(topic) = image.topic(topic_id) else {
+            return Ok(None);
+        };
+        let cache = self.schema_cache();
+        if limit == 1 && summary.size <= VALIDATED_INLINE_MAX && !topic.settings.payload_validation
+        {
+            return find_rejection(
+                batch,
+                topic,
+                image.schemas(),
+                cache,
+                DECOMPRESSED_MAX,
+                limit,
+            );
+        }
+
+        let batch = batch.clone();
+        let topic = topic.clone();
+        let cache = cache.clone();
+        let find = move || {
+            find_rejection(
+                &batch,
+                &topic,
+                image.schemas(),
+                &cache,
+                DECOMPRESSED_MAX,
+                limit,
+            )
+        };
+        let result = self.inner.validations.run(find).await;
+        result.map_err(|_panicked| {
+            ProduceError::InvalidRecord("the check of its schemas has failed".to_owned())
+        })?
+    }
+
+    /// The parsed forms of the image's schemas.
+    pub fn schema_cache(&self) -> &SchemaCache {
+        &self.inner.schema_cache
+    }
+
+    /// Checks the format of the records. For a topic with schema validation, it also compares their prefixes.
+    async fn check_records(
+        &self,
+        batch: Batch,
+        has_validation: bool,
+    ) -> Result<(Batch, RecordSummary, Option<CommonPrefixes>), ProduceError> {
+        let check = move |batch: &Batch, limit| {
+            if has_validation {
+                let (summary, prefixes) = batch.check_records_and_prefixes(limit)?;
+                Ok((summary, Some(prefixes)))
+            } else {
+                Ok((batch.check_records(limit)?, None))
+            }
+        };
+
+        let ((summary, prefixes), batch) = match check(&batch, VALIDATED_INLINE_MAX) {
             Err(BatchError::TooLarge { .. }) => {
-                let check = move || Ok((batch.check_records(VALIDATED_MAX)?, batch));
-                self.run_blocking(check).await?
+                self.run_blocking(move || Ok((check(&batch, VALIDATED_MAX)?, batch)))
+                    .await?
             }
             result => (result.map_err(|error| invalid(&error))?, batch),
         };
-        Ok((batch.with_max_timestamp(summary.max_timestamp), summary))
+        Ok((
+            batch.with_max_timestamp(summary.max_timestamp),
+            summary,
+            prefixes,
+        ))
     }
 
     /// Runs CPU-intensive work on a blocking thread. Only a few batches are processed at once, which bounds the memory.

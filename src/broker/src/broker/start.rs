@@ -43,6 +43,7 @@ use crate::replicas::hosted::{HostedReplicas, NewLeader};
 use crate::replicas::mailbox::{Mail, Mailbox, Mailboxes};
 use crate::replicas::shell::ReplicaLoopParts;
 use crate::replicas::threads::{LoopThreads, RecoveryResult};
+use crate::schemas::SchemaCache;
 use crate::streams::leader_links::LinkParts;
 use crate::streams::lost_leaders::LostLeaders;
 use crate::totals::TotalCounters;
@@ -221,6 +222,8 @@ impl Broker {
                 transaction_changes,
                 timestamp_lookups: WorkQueue::new(MAX_TIMESTAMP_LOOKUPS),
                 recompressions: WorkQueue::new(MAX_RECOMPRESSIONS),
+                validations: WorkQueue::new(MAX_RECOMPRESSIONS),
+                schema_cache: SchemaCache::default(),
                 disk_pressure,
                 next_stream: AtomicU64::new(1),
                 epoch: epoch_receiver,

@@ -103,7 +103,9 @@ impl<'de> Visitor<'de> for RecordVisitor {
                     record.partition =
                         partition.map_err(|_| A::Error::custom("partition must be 0 or more"))?;
                 }
-                "topic" | "offset" | "delivery_count" => {
+                // A record that was read can be written again.
+                "topic" | "offset" | "delivery_count" | "key_json" | "key_schema_id"
+                | "key_message" | "value_json" | "value_schema_id" | "value_message" => {
                     map.next_value::<IgnoredAny>()?;
                 }
                 _ => return Err(unknown_field(&name, "record")),
