@@ -16,6 +16,7 @@
 //! | conditional append | [`Client::append`] | writes records only if the partition ends at the expected offset |
 //! | topics | [`Client::create_topic`], [`Client::alter_topic`], [`Client::describe_topic`], [`Client::delete_topic`] | |
 //! | groups | [`Client::list_groups`], [`Client::describe_group`], [`Client::alter_offsets`], [`Client::delete_group`] | |
+//! | [`RegistryClient`] | [`RegistryClient::for_cluster`] | calls the schema registry's REST API |
 //! | group settings | [`Client::group_settings`], [`Client::alter_group_settings`], [`Client::list_group_settings`] | |
 //!
 //! # Example
@@ -98,6 +99,7 @@ mod group;
 mod leader_stream;
 mod metadata;
 mod producer;
+mod registry;
 mod transaction;
 mod waiting;
 mod worker;
@@ -115,12 +117,15 @@ pub use metadata::{Metadata, PartitionInfo, TopicInfo};
 pub use producer::Producer;
 pub use producer::delivery::{Acked, Delivery};
 pub use producer::types::{ProducerOptions, ProducerRecord};
+pub use registry::{RegistryClient, RegistryError};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 pub use worker::Worker;
 pub use worker::outcome::{OutcomeError, PendingOutcome};
 pub use worker::types::{DeliveryId, QueueRecord, QueueStart, WorkerOptions};
 
 pub use bytes::Bytes;
+pub use http::Method;
+pub use quorate_net::tls::{ClientFolder, ClientLogin};
 pub use quorate_proto::v1;
 pub use quorate_proto::v1::{
     CommittedOffset, DescribeGroupResponse, GroupSummary, PartitionDescription, TopicDescription,

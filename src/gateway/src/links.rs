@@ -4,10 +4,14 @@
 //! authorized as a super user's before it does anything else (LK-3).
 
 mod host;
+mod import_start;
+mod import_state;
 pub(crate) mod inspector;
 pub(crate) mod peers;
 pub(crate) mod promotion;
+pub(crate) mod remote_registry;
 pub(crate) mod reversal;
+mod schemas;
 pub(crate) mod settings;
 pub(crate) mod state;
 pub(crate) mod supervisor;

@@ -217,6 +217,9 @@ impl LinkDescription {
             Some(rounds) => {
                 let problem = rounds.problem.as_ref();
                 blockers.extend(problem.map(|problem| format!("rounds fail: {}", problem.message)));
+                if let Some(problem) = &rounds.schema_problem {
+                    blockers.push(format!("schemas cannot be copied: {}", problem.message));
+                }
                 for (name, reason) in &rounds.skipped_topics {
                     if self.mirrors.iter().any(|mirror| mirror.name == *name) {
                         blockers.push(format!("topic {name} cannot follow the source: {reason}"));

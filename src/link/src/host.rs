@@ -12,7 +12,7 @@ use quorate_record::{Batch, ConversionError, MirrorRange, SourceRecords};
 use quorate_replication::{ProduceError, ReadView};
 use quorate_types::{LeaderEpoch, LinkName, NodeId, Offset, Timestamp, TopicId, TopicPartition};
 
-use crate::source::Connector;
+use crate::source::{Connector, SourceResult};
 
 /// The node that runs a link. Every call except [`Self::append`] ends within a bounded time.
 #[async_trait]
@@ -74,6 +74,14 @@ pub trait LinkHost: Send + Sync {
     /// Has the leaders raise the log starts of mirrors as DeleteRecords does, whatever their `cleanup.policy`. A leader whose
     /// image does not show the topic as copying does nothing. Failures are ignored, because the next round tries again.
     async fn delete_records(&self, starts: Vec<(TopicPartition, Offset)>);
+
+    /// Imports the schemas that the source has now, if the link has a registry (LK-18). Gives up at `deadline`, a monotonic time.
+    ///
+    /// # Errors
+    /// Why they cannot be copied.
+    async fn import_schemas(&self, _link: &LinkName, _deadline: Duration) -> SourceResult<()> {
+        Ok(())
+    }
 }
 
 /// Converts fetched records, each from the offset that was requested (LK-5). Once [`Batch::MAX_DECOMPRESSED`] bytes have been

@@ -7,6 +7,7 @@
 //! - Every node runs a [`Fetcher`] for each link. It copies the records of the partitions that the node leads.
 //! - One node runs the link's [`Coordinator`]. It copies topics, settings and offsets in rounds, and promotes mirrors.
 //! - [`LinkDescription`] combines the image with the status of both, for operators.
+//! - [`SchemaImporter`] copies a schema registry. `quorate schema import` uses it too.
 //! - [`check()`] and [`acls()`] read a source on an operator's request, and change nothing.
 
 mod acls;
@@ -18,6 +19,7 @@ mod divergence;
 mod fetcher;
 mod host;
 mod retry;
+mod schemas;
 mod source;
 mod source_acl;
 mod status;
@@ -32,6 +34,10 @@ pub use description::{LinkDescription, MirrorDescription, PartitionDescription};
 pub use divergence::check_handovers;
 pub use fetcher::Fetcher;
 pub use host::{LinkHost, convert_all};
+pub use schemas::{
+    ImportReport, SchemaImporter, SourceRegistry, TargetRegistry, VersionCopy, VersionKey,
+    check_registry, parse_version,
+};
 pub use source::{
     Connection, Connector, FetchRequest, FetchResponse, FetchedPartition, GroupDefect, LogEdge,
     PartitionLeader, ReplicaSize, SourceError, SourceErrorKind, SourceFeatures, SourceGroup,

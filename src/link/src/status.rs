@@ -86,6 +86,8 @@ pub struct RoundStatus {
     pub features: Option<SourceFeatures>,
     /// Why topics cannot be updated, or rounds cannot run.
     pub problem: Option<Problem>,
+    /// Why schemas cannot be imported (LK-18). The node sets this, because it runs the import beside the coordinator.
+    pub schema_problem: Option<Problem>,
     /// What the current round is waiting for.
     pub wait: Option<Wait>,
     /// The topics that match the link's patterns but cannot be created or updated here, each with the reason. At most 1,000.

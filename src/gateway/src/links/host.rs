@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_link::{Connector, LinkHost, convert_all};
+use quorate_link::{Connector, LinkHost, SourceResult, convert_all};
 use quorate_macros::boxed_methods;
 use quorate_metadata::{Command, LinkChange, MetadataImage, Outcome};
 use quorate_record::{ConversionError, MirrorRange, SourceRecords};
@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use crate::gateway::Gateway;
 use crate::links::peers::{DELETION_TIMEOUT, PeerRequest, ask, ask_all};
+use crate::links::schemas::import_now;
 use crate::name_pattern::{Alphabet, NamePattern};
 
 /// How long the metadata quorum may take to decide a change.
@@ -156,6 +157,11 @@ impl LinkHost for NodeHost {
             ask::<()>(&self.0, leader, &request, DELETION_TIMEOUT).await
         });
         join_all(deletions).await;
+    }
+
+    async fn import_schemas(&self, link: &LinkName, deadline: Duration) -> SourceResult<()> {
+        let time_left = deadline.saturating_sub(self.now());
+        import_now(&self.0, link, Instant::now() + time_left).await
     }
 }
 

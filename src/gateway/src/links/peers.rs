@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::gateway::Gateway;
+use crate::links::schemas::import_now;
 use crate::links::state::RoundCall;
 
 /// How long a node may try to log in to a source.
@@ -241,6 +242,13 @@ async fn wait_for_round(
         .links()
         .coordinator(link)
         .ok_or_else(not_coordinator)?;
+
+    // A promotion imports the schemas after its last round instead.
+    if promotion.is_none()
+        && let Err(error) = import_now(gateway, link, deadline).await
+    {
+        return Ok(Err(SyncError::Refused(error.message)));
+    }
 
     let (response_tx, response_rx) = oneshot::channel();
     let call = RoundCall {

@@ -12,6 +12,7 @@ use crate::admin::ChangeMode;
 use crate::caller::Links;
 use crate::links::inspector::LinkInspector;
 use crate::links::peers::{PeerRequest, STEP_TIMEOUT, ask};
+use crate::links::schemas::must_end_import;
 use crate::links::view::{LinkedTopic, find_link};
 
 /// How long the source's topics must not have grown before a planned promotion, unless they are closed (LK-15).
@@ -256,6 +257,7 @@ impl<'a> Links<'a> {
         let handovers = images.wait_for(|image| {
             !unpromoted.iter().any(|linked| is_old(image, linked))
                 && pending_handovers(image, &topics).next().is_none()
+                && !must_end_import(image, link)
         });
         let _is_complete = timeout(HANDOVER_TIMEOUT, handovers).await.is_ok();
 

@@ -14,6 +14,7 @@ use crate::caller::Links;
 use crate::confirm::refuse_accidental_cluster;
 use crate::links::host::{NodeHost, compile_pattern};
 use crate::links::peers::{LOGIN_TIMEOUT, PeerRequest, SourceLogin, ask_all, read_source};
+use crate::links::remote_registry::check_url;
 use crate::links::view::{SOURCE_TIMEOUT, find_link};
 
 /// The time for the network, in addition to that for a login.
@@ -94,6 +95,9 @@ impl<'a> Links<'a> {
                 "the address of at least one of the source's brokers is needed",
             ));
         }
+        if let Some(url) = &settings.registry {
+            check_url(url)?;
+        }
         settings.topic_config = requested_settings(settings.topic_config)?;
         if settings.replication_factor == 0 {
             settings.replication_factor = self.gateway.default_replication_factor();
@@ -162,7 +166,20 @@ impl<'a> Links<'a> {
             groups: settings.groups,
         };
         let host = NodeHost(self.gateway.clone());
-        read_source(SOURCE_TIMEOUT, quorate_link::check(&host, &request)).await
+        let check = read_source(SOURCE_TIMEOUT, quorate_link::check(&host, &request));
+        let check_schemas = async {
+            match &settings.registry {
+                Some(url) => self.check_import(&request.link, url).await,
+                None => Ok(Vec::new()),
+            }
+        };
+        let (report, problems) = tokio::join!(check, check_schemas);
+
+        let mut report = report?;
+        for problem in problems.unwrap_or_else(|error| vec![error.message]) {
+            report.add_schema_problem(&problem);
+        }
+        Ok(report)
     }
 
     /// Creates a link. An empty cluster ID is taken from the source, and a replication factor of 0 selects the default.
@@ -184,6 +201,7 @@ impl<'a> Links<'a> {
             .await?;
 
         self.identify_source(&link, &mut settings).await?;
+        self.begin_import(&link, &settings).await?;
         self.authorize().await?;
         self.change(change(&settings), ChangeMode::Apply).await
     }
@@ -211,8 +229,17 @@ impl<'a> Links<'a> {
             self.identify_source(&link, &mut settings).await?;
             self.authorize().await?;
         }
-        self.change(LinkChange::Alter { link, settings }, ChangeMode::Apply)
-            .await
+
+        let change = LinkChange::Alter {
+            link: link.clone(),
+            settings: settings.clone(),
+        };
+        if settings.registry != current.registry {
+            self.change(change.clone(), ChangeMode::ValidateOnly)
+                .await?;
+            self.begin_import(&link, &settings).await?;
+        }
+        self.change(change, ChangeMode::Apply).await
     }
 
     /// Deletes a link. Its promoted topics remain.

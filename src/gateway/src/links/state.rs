@@ -10,6 +10,8 @@ use quorate_types::LinkName;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use crate::links::import_state::LinkImport;
+
 /// A request for a round, on its way to a link's coordinator. Dropping the receiver of the response cancels it.
 pub(super) struct RoundCall {
     pub(super) deadline: Instant,
@@ -23,13 +25,17 @@ pub(super) struct CoordinatorHandle {
     pub(super) calls: mpsc::Sender<RoundCall>,
     /// The state after the last step.
     pub(super) status: watch::Receiver<Arc<RoundStatus>>,
+    pub(super) import: Arc<LinkImport>,
 }
 
 impl CoordinatorHandle {
     /// `None` if the task has ended, so that a panic does not leave a healthy status behind.
     fn status(&self) -> Option<RoundStatus> {
         self.status.has_changed().ok()?;
-        Some(RoundStatus::clone(&self.status.borrow()))
+        Some(RoundStatus {
+            schema_problem: self.import.problem(),
+            ..RoundStatus::clone(&self.status.borrow())
+        })
     }
 }
 

@@ -16,6 +16,7 @@ use tracing::{Instrument, error_span, info};
 
 use crate::gateway::Gateway;
 use crate::links::host::NodeHost;
+use crate::links::import_state::LinkImport;
 use crate::links::state::{CoordinatorHandle, RoundCall, RunningLink};
 
 /// The maximum number of requests that wait for a link's rounds. Others wait until there is room.
@@ -130,8 +131,23 @@ fn spawn_coordinator(
     let (calls, calls_rx) = mpsc::channel(1);
     let (status_tx, status) = watch::channel(Arc::default());
 
-    let task = coordinate(gateway.clone(), coordinator, calls_rx, status_tx);
-    (CoordinatorHandle { calls, status }, spawn(link, task))
+    let import = Arc::new(LinkImport::default());
+    let handle = CoordinatorHandle {
+        calls,
+        status,
+        import: Arc::clone(&import),
+    };
+
+    let gateway = gateway.clone();
+    let name = link.name.clone();
+    let task = async move {
+        let rounds = coordinate(gateway.clone(), coordinator, calls_rx, status_tx);
+        tokio::select! {
+            () = rounds => {}
+            () = import.run(&gateway, &name) => {}
+        }
+    };
+    (handle, spawn(link, task))
 }
 
 async fn coordinate(

@@ -44,6 +44,7 @@ pub(super) fn findings(link: &LinkDescription, history: EventsOf<'_>) -> Vec<Fin
         checks.check_wait(rounds);
         checks.check_skipped_topics(rounds);
         checks.check_groups(rounds);
+        checks.check_schemas(rounds);
     }
     checks.findings
 }
@@ -578,6 +579,27 @@ impl<'a> LinkChecks<'a> {
             "To leave a topic out, add it to the patterns of `quorate link alter {name} --exclude`."
         );
         self.add(Severity::Warning, summary, details, advice);
+    }
+
+    /// LK-18.
+    fn check_schemas(&mut self, rounds: &RoundStatus) {
+        let problem = rounds.schema_problem.as_ref();
+        let Some(problem) = problem.filter(|problem| problem.is_lasting()) else {
+            return;
+        };
+
+        let name = &self.link.link.name;
+        let summary = format!("Link {name} cannot copy all schemas");
+        let details = format!(
+            "The last error was: {}. Consumers cannot decode records whose schemas are missing. The link keeps trying.",
+            problem.message.trim_end_matches('.')
+        );
+        let advice = format!(
+            "Fix that error, which also blocks a planned promotion. To stop copying schemas, run \
+             `quorate link alter {name} --registry none`."
+        );
+        let since = self.time_before(problem.duration);
+        self.add(Severity::Critical, summary, details, advice).since = Some(since);
     }
 
     /// LK-13.

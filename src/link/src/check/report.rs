@@ -51,6 +51,14 @@ pub struct CheckFinding {
 }
 
 impl CheckReport {
+    /// Adds a reason for which a link could not import the source's schemas (LK-18).
+    pub fn add_schema_problem(&mut self, problem: &str) {
+        let summary = "the schemas cannot be copied completely";
+        let remedy =
+            "fix that, or leave out --registry and copy the schemas with `quorate schema import`";
+        self.add_about(problem, CheckSeverity::Blocker, summary, remedy);
+    }
+
     /// Adds a finding about the whole source.
     pub(super) fn add(&mut self, severity: CheckSeverity, summary: &str, remedy: &str) {
         self.finding(severity, summary, remedy);

@@ -211,6 +211,14 @@ impl Pending {
             ));
             return None;
         }
+
+        // Every schema that a record below these ends names has been registered by now (LK-18).
+        let import = context
+            .host
+            .import_schemas(&context.link.name, self.request.deadline);
+        if let Err(error) = import.await {
+            return Some(Err(SyncError::Refused(error.message)));
+        }
         if context.host.now() >= self.request.deadline {
             return None;
         }
