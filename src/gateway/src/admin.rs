@@ -3,6 +3,7 @@
 
 pub(crate) mod preview;
 mod protection;
+pub(crate) mod recovery;
 pub(crate) mod remote_storage;
 
 use std::collections::BTreeMap;

@@ -83,6 +83,13 @@ pub struct Links<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
+/// The schema registry, as one caller reads and changes it.
+#[derive(Clone, Copy)]
+pub struct Registry<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) gateway: &'a Gateway,
+}
+
 impl Gateway {
     /// Creates the caller for a request that must not be forwarded to another node. That suits a client that looks up leaders
     /// itself, and a request that has already been forwarded once. For others, see [`Caller::forwarding`].
@@ -199,6 +206,14 @@ impl Caller {
     /// Links, which copy the topics of other clusters.
     pub fn links(&self) -> Links<'_> {
         Links {
+            caller: self,
+            gateway: &self.gateway,
+        }
+    }
+
+    /// The schema registry.
+    pub fn registry(&self) -> Registry<'_> {
+        Registry {
             caller: self,
             gateway: &self.gateway,
         }

@@ -84,24 +84,7 @@ impl Caller {
         self.check(operation, resource)
             .inspect_err(|error| self.note_refusal(error))?;
 
-        self.propose_with_requester(command, timeout.saturating_sub(started_at.elapsed()))
-            .await
-    }
-
-    /// Proposes a command together with the caller's identity, which then appears in the resulting cluster events (SEC-28).
-    async fn propose_with_requester(
-        &self,
-        command: Command,
-        timeout: Duration,
-    ) -> Result<Outcome, RequestError> {
-        let names_requester =
-            self.login().method != LoginMethod::None || self.gateway.security_mode() == Mode::On;
-        let requester = names_requester.then(|| Command::RequestedBy {
-            client: self.login().to_string(),
-        });
-        self.gateway
-            .propose(requester.into_iter().chain([command]).collect(), timeout)
-            .await
+        propose_with_requester(self, command, timeout.saturating_sub(started_at.elapsed())).await
     }
 
     /// Ends all console sessions of the caller's user, on all nodes (SEC-16). Does nothing unless the caller was
@@ -184,9 +167,8 @@ impl Caller {
                 .collect();
 
             let command = Command::AlterSecurity { changes: batch };
-            if let Outcome::ItemResults { refused } = self
-                .propose_with_requester(command, DECISION_TIMEOUT)
-                .await?
+            if let Outcome::ItemResults { refused } =
+                propose_with_requester(self, command, DECISION_TIMEOUT).await?
             {
                 // `item.group` is the index of the rejected change in the command.
                 let rejections = refused
@@ -209,6 +191,23 @@ impl Caller {
         }
         Ok(outcomes)
     }
+}
+
+/// Proposes a command together with the caller's identity, which then appears in the resulting cluster events (SEC-28).
+async fn propose_with_requester(
+    caller: &Caller,
+    command: Command,
+    timeout: Duration,
+) -> Result<Outcome, RequestError> {
+    let names_requester =
+        caller.login().method != LoginMethod::None || caller.gateway.security_mode() == Mode::On;
+    let requester = names_requester.then(|| Command::RequestedBy {
+        client: caller.login().to_string(),
+    });
+    caller
+        .gateway
+        .propose(requester.into_iter().chain([command]).collect(), timeout)
+        .await
 }
 
 /// Checks that the caller may make a security change. Changes to users, ACLs and the mode are authorized in every

@@ -22,6 +22,8 @@ use crate::forward::Forward;
 use crate::groups::queues::state::Queues;
 use crate::links::state::LinkState;
 use crate::logs::reader::shared_waits::SharedWaits;
+use crate::schemas::checker::Checker;
+use crate::schemas::turns::SubjectTurns;
 use crate::security::audit::Audit;
 use crate::security::issuer_keys::IssuerKeys;
 use crate::security::login_queue::LoginQueue;
@@ -54,6 +56,11 @@ pub struct GatewayConfig {
     pub tls: NodeTls,
     /// The file in which the node caches the public keys of the token issuer.
     pub issuer_keys_file: Option<PathBuf>,
+    /// The program that runs [`serve_schema_check`](crate::serve_schema_check). Without it, the schemas of clients are parsed in
+    /// this process, which is only safe in tests (SR-10).
+    pub schema_checker: Option<PathBuf>,
+    /// The node setting `link-credentials`, for the registries of links (LK-18).
+    pub link_credentials: Option<PathBuf>,
 }
 
 impl Default for GatewayConfig {
@@ -70,6 +77,8 @@ impl Default for GatewayConfig {
             confirm_interval: Duration::from_millis(50),
             tls: NodeTls::default(),
             issuer_keys_file: None,
+            schema_checker: None,
+            link_credentials: None,
         }
     }
 }
@@ -91,11 +100,16 @@ struct GatewayState {
     record_work: WorkQueue,
     /// Counts the produce requests that specify neither a partition nor a key.
     round_robin: AtomicU32,
-    /// The remainder of the last block of producer IDs that the quorum allocated to this node.
-    unused_producer_ids: Mutex<Range<u64>>,
     access: AccessState,
     queues: Queues,
     links: LinkState,
+    registry: RegistryState,
+}
+
+/// The registrations that are in progress on this node.
+pub(crate) struct RegistryState {
+    pub(crate) checker: Checker,
+    pub(crate) turns: SubjectTurns,
 }
 
 /// The fetches that streams have waiting, and the limits on those at other nodes.
@@ -128,6 +142,8 @@ pub(crate) struct AccessState {
     /// Tracks the transactions of older Kafka clients, which keep one producer epoch for all their transactions (TX-12).
     pub(crate) kept_epochs: Mutex<KeptEpochs>,
     pub(crate) producers: ProducerPool,
+    /// The remainder of the last block of producer IDs that the quorum allocated to this node.
+    pub(crate) unused_producer_ids: Mutex<Range<u64>>,
     pub(crate) passwords: Mutex<PasswordChecks>,
     /// Held while a password is hashed, so that hashing uses at most one core.
     pub(crate) hashing_lock: Arc<tokio::sync::Mutex<()>>,
@@ -184,6 +200,10 @@ impl Gateway {
                 me,
                 queues: Queues::new(me, broker.clone(), quorum.clone()),
                 links: LinkState::new(connector),
+                registry: RegistryState {
+                    checker: Checker::new(config.schema_checker.clone()),
+                    turns: SubjectTurns::default(),
+                },
                 broker,
                 quorum,
                 forward,
@@ -196,6 +216,7 @@ impl Gateway {
                     last_confirmation: tokio::sync::Mutex::default(),
                     kept_epochs: Mutex::default(),
                     producers: ProducerPool::default(),
+                    unused_producer_ids: Mutex::new(0..0),
                     passwords: Mutex::default(),
                     hashing_lock: Arc::default(),
                     password_queue: LoginQueue::new(MAX_HASHES_PER_USER),
@@ -215,7 +236,6 @@ impl Gateway {
                 previews: WorkQueue::new(MAX_PREVIEWS),
                 record_work: WorkQueue::new(MAX_DECOMPRESSIONS),
                 round_robin: AtomicU32::new(me.get()),
-                unused_producer_ids: Mutex::new(0..0),
             }),
         }
     }
@@ -266,12 +286,12 @@ impl Gateway {
         &self.state.links
     }
 
-    pub(crate) fn polls(&self) -> &Polls {
-        &self.state.polls
+    pub(crate) fn registry(&self) -> &RegistryState {
+        &self.state.registry
     }
 
-    pub(crate) fn unused_producer_ids(&self) -> &Mutex<Range<u64>> {
-        &self.state.unused_producer_ids
+    pub(crate) fn polls(&self) -> &Polls {
+        &self.state.polls
     }
 
     /// This node's metadata image, which may be stale.

@@ -17,18 +17,19 @@ mod leaders;
 mod links;
 mod logs;
 mod name_pattern;
-mod recovery;
 mod replicas;
+mod schemas;
 mod security;
 mod topics;
 mod transactions;
 mod writes;
 
 pub use admin::preview::DeletionPreview;
+pub use admin::recovery::{PartitionRecovery, metadata_for_backup};
 pub use admin::remote_storage::RestorableTopic;
 pub use admin::{ChangeMode, METADATA_TOPIC, NewTopic};
 pub use caller::{
-    Caller, Groups, Links, Logs, Replicas, Topics, Transactions, Writes, client_span,
+    Caller, Groups, Links, Logs, Registry, Replicas, Topics, Transactions, Writes, client_span,
 };
 pub use calls::streams::serve_on_task;
 pub use calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
@@ -45,6 +46,7 @@ pub use leaders::LeadersVersion;
 pub use links::inspector::LinkInspector;
 pub use links::peers::serve_link_peer;
 pub use links::promotion::{Promoted, PromotionMode};
+pub use links::remote_registry::RemoteRegistry;
 pub use links::reversal::ReversedTopic;
 pub use links::supervisor::run_links;
 pub use logs::fetch_error;
@@ -57,8 +59,13 @@ pub use logs::reader::{PartitionReader, READ_PERMITS, StreamReaders};
 pub use logs::skipping::RecordFormat;
 pub use name_pattern::{Alphabet, NamePattern};
 pub use quorate_queue::{Acknowledgments, Delivery};
-pub use recovery::{PartitionRecovery, metadata_for_backup};
 pub use replicas::{ReassignOptions, Reassigned, Target};
+pub use schemas::changes::DeletionTarget;
+pub use schemas::checker::{CHECK_SCHEMA_COMMAND, serve_schema_check};
+pub use schemas::decoder::RecordDecoder;
+pub use schemas::error::RegistryError;
+pub use schemas::reads::{FoundSchema, FoundVersion};
+pub use schemas::registration::{CompareWith, ImportedNames, SchemaInput};
 pub use security::admission::{
     Admission, MAX_UNIDENTIFIED_CALLS, MEMORY_TIMEOUT, RequestKind, overloaded,
 };

@@ -12,7 +12,7 @@ use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 use crate::cursor::Position;
 
 /// What an image knows about the gaps in one partition.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LogHistory {
     first_epoch: LeaderEpoch,
     unclean_epoch: Option<LeaderEpoch>,

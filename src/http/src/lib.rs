@@ -1,9 +1,11 @@
 //! The HTTP API on the client port, which `proto/openapi.json` describes. It translates requests into calls of the gateway,
-//! behind the same logins and the same limits of the port as gRPC.
+//! behind the same logins and the same limits of the port as gRPC. So does the schema registry's API, in `registry`.
 
+mod body;
 mod browsers;
 mod conditions;
 mod cursor;
+mod decoding;
 mod events;
 mod gaps;
 mod page;
@@ -11,6 +13,7 @@ mod parameters;
 mod partition_feed;
 mod problem;
 mod reads;
+mod registry;
 mod state;
 mod topic_reader;
 mod topics;
@@ -39,6 +42,7 @@ use tracing::Instrument;
 use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::ReadRequest;
+use crate::registry::route::{ROOTS, RegistryRoute};
 use crate::state::HttpApi;
 pub use crate::state::HttpConfig;
 
@@ -52,6 +56,7 @@ enum HttpRoute<'a> {
     Write(&'a str),
     Read(&'a str),
     Follow(&'a str),
+    Registry(&'a RegistryRoute),
 }
 
 impl<'a> HttpRoute<'a> {
@@ -94,11 +99,12 @@ impl<'a> HttpRoute<'a> {
             Self::Write(_) => "write",
             Self::Read(_) => "read",
             Self::Follow(_) => "follow",
+            Self::Registry(route) => route.name(),
         }
     }
 }
 
-/// The routes below `/v1`. Each request must have a [`Peer`] in its extensions. When `stopping` is canceled, event streams end,
+/// The routes below `/v1`, and those of the schema registry. Each request must have a [`Peer`] in its extensions. When `stopping` is canceled, event streams end,
 /// and requests no longer wait for records or for a failover.
 pub fn router(
     gateway: Gateway,
@@ -115,9 +121,14 @@ pub fn router(
         admission,
         stopping,
     };
-    Router::new()
-        .route("/v1/{*path}", any(handle))
-        .with_state(Arc::new(api))
+
+    let mut router = Router::new().route("/v1/{*path}", any(handle));
+    for root in ROOTS {
+        for rest in ["", "/", "/{*path}"] {
+            router = router.route(&format!("/{root}{rest}"), any(handle));
+        }
+    }
+    router.with_state(Arc::new(api))
 }
 
 /// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
@@ -135,7 +146,15 @@ async fn handle(
 ) -> Response {
     let (mut head, body) = request.into_parts();
     let path = head.uri.path().to_owned();
-    let route = HttpRoute::of(&head, &path);
+    let registry_route =
+        (!path.starts_with("/v1/")).then(|| RegistryRoute::of(&head.method, &path));
+    let route = match &registry_route {
+        Some(route) => route
+            .as_ref()
+            .map(HttpRoute::Registry)
+            .map_err(Problem::clone),
+        None => HttpRoute::of(&head, &path),
+    };
     let known_route = route.as_ref().ok().copied();
 
     let origin = browsers::check_origin(&api, &peer, &head);
@@ -147,17 +166,21 @@ async fn handle(
         (Ok(_), Ok(route)) => Box::pin(api.serve(route, &peer, &mut head, body)).await,
     };
 
-    let status = result
-        .as_ref()
-        .map_or_else(Problem::status, Response::status);
-    let name = known_route.map_or("other", HttpRoute::name);
-    metrics::counter!("quorate_http_requests_total", "route" => name, "status" => status.as_str().to_owned()).increment(1);
-
+    let failure_status = result.as_ref().err().map(Problem::status);
     let mut response = result.unwrap_or_else(|problem| match known_route {
         // An `EventSource` never reconnects after an error status.
         Some(HttpRoute::Follow(_)) if problem.is_retriable() => events::failed_stream(&problem),
+        _ if registry_route.is_some() => registry::errors::error_response(problem),
         _ => problem.into_response(),
     });
+
+    let status = match failure_status {
+        Some(status) if registry_route.is_none() => status,
+        _ => response.status(),
+    };
+    let name = known_route.map_or("other", HttpRoute::name);
+    metrics::counter!("quorate_http_requests_total", "route" => name, "status" => status.as_str().to_owned()).increment(1);
+
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -228,6 +251,16 @@ impl HttpApi {
         match route {
             HttpRoute::OpenApi => {
                 Ok(([(CONTENT_TYPE, "application/json")], OPENAPI).into_response())
+            }
+            HttpRoute::Registry(route) => {
+                Box::pin(registry::run(
+                    &self.admission,
+                    caller,
+                    route,
+                    parameters,
+                    body,
+                ))
+                .await
             }
             HttpRoute::ListTopics => topics::list(caller, parameters).await,
             HttpRoute::DescribeTopic(topic) => {

@@ -14,6 +14,7 @@ use quorate_wire::ErrorInfo;
 use tokio::time::sleep;
 
 use crate::cursor::{Cursor, Position};
+use crate::decoding::{DecodedFields, decode_slice};
 use crate::gaps::{Gap, GapCause, LogHistory};
 use crate::problem::Problem;
 use crate::reads::unavailable;
@@ -38,9 +39,11 @@ impl ReadFailure {
     }
 }
 
-/// The result of one fetch.
+/// The result of one fetch, or a part of it.
 pub(crate) struct FetchedRecords {
     pub(crate) records: VecDeque<Record>,
+    /// Empty if no record has a schema.
+    pub(crate) decoded: DecodedFields,
     /// The offset after the records, and after any transaction markers and aborted records that follow them (R22).
     pub(crate) end: Offset,
     pub(crate) high_watermark: Offset,
@@ -183,6 +186,8 @@ pub(crate) struct PartitionFeed {
     reader: PartitionReader,
     /// The gap at which the last fetch was cut off. `reader` has already passed it.
     gap: Option<Gap>,
+    /// The records of the last fetch that remain to be decoded.
+    backlog: Option<Box<FetchedRecords>>,
 }
 
 impl PartitionFeed {
@@ -191,6 +196,7 @@ impl PartitionFeed {
             source,
             reader,
             gap: None,
+            backlog: None,
         })
     }
 
@@ -199,6 +205,47 @@ impl PartitionFeed {
         &mut self,
         position: Position,
     ) -> Result<FetchedRecords, ReadFailure> {
+        let fetched = match self.backlog.take() {
+            Some(backlog) => *backlog,
+            None => {
+                let fetched = self.fetch_raw(position).await?;
+                let registry = self.source.caller.registry();
+                if !registry.await_schemas(&fetched.records).await {
+                    return Ok(fetched);
+                }
+                fetched
+            }
+        };
+        Box::pin(self.decode(fetched)).await
+    }
+
+    /// Decodes the first records of a fetch and returns them. The others become the backlog.
+    async fn decode(&mut self, mut fetched: FetchedRecords) -> Result<FetchedRecords, ReadFailure> {
+        let result = decode_slice(&self.source.caller, fetched.records).await;
+        let (mut records, decoded) =
+            result.map_err(|problem| self.source.failure(problem, None))?;
+        if decoded.fields.len() == records.len() {
+            return Ok(FetchedRecords {
+                records,
+                decoded,
+                ..fetched
+            });
+        }
+
+        let slice = FetchedRecords {
+            end: records[decoded.fields.len()].offset,
+            records: records.drain(..decoded.fields.len()).collect(),
+            decoded,
+            high_watermark: fetched.high_watermark,
+            history: fetched.history.clone(),
+            _permits: Arc::clone(&fetched._permits),
+        };
+        fetched.records = records;
+        self.backlog = Some(Box::new(fetched));
+        Ok(slice)
+    }
+
+    async fn fetch_raw(&mut self, position: Position) -> Result<FetchedRecords, ReadFailure> {
         let source = &self.source;
         if let Some(gap) = self.gap {
             return Err(source.gap_failure(gap));
@@ -236,6 +283,7 @@ impl PartitionFeed {
         }
         Ok(FetchedRecords {
             records,
+            decoded: DecodedFields::default(),
             end,
             high_watermark: response.high_watermark,
             history,

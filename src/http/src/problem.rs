@@ -22,6 +22,8 @@ struct ProblemParts {
     /// Members of the JSON object that add to or replace the usual ones.
     members: Map<String, Value>,
     headers: HeaderMap,
+    /// The `error_code` for a client of the schema registry, if the status does not determine it.
+    registry_code: Option<u32>,
 }
 
 fn status_of(error: &ErrorInfo) -> StatusCode {
@@ -68,6 +70,11 @@ impl Problem {
 
     pub(crate) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.0.headers.insert(name, value);
+        self
+    }
+
+    pub(crate) fn with_registry_code(mut self, code: u32) -> Self {
+        self.0.registry_code = Some(code);
         self
     }
 
@@ -136,6 +143,7 @@ impl From<ErrorInfo> for Problem {
             error,
             members: Map::new(),
             headers: HeaderMap::new(),
+            registry_code: None,
         }))
     }
 }
@@ -148,16 +156,25 @@ impl From<RequestError> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let body = format!("{}\n", self.to_json());
+        let body = self.to_json();
+        self.respond_with("application/problem+json", &body)
+    }
+}
+
+impl Problem {
+    /// The error, and the code that [`Self::with_registry_code`] has set.
+    pub(crate) fn registry_parts(&self) -> (&ErrorInfo, Option<u32>) {
+        (&self.0.error, self.0.registry_code)
+    }
+
+    pub(crate) fn respond_with(self, content_type: &'static str, body: &Value) -> Response {
+        let body = format!("{body}\n");
         let ProblemParts {
             status,
             mut headers,
             ..
         } = *self.0;
-        headers.insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("application/problem+json"),
-        );
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         match status {
             StatusCode::UNAUTHORIZED => {
                 headers.insert(

@@ -295,7 +295,8 @@ impl TopicReader {
 
     /// An upper bound for the JSON of the next record, if one is ready.
     pub(crate) fn next_size(&self) -> Option<usize> {
-        let record = self.ready[self.next_fetch()?].fetched.records.front()?;
+        let fetched = &self.ready[self.next_fetch()?].fetched;
+        let record = fetched.records.front()?;
         let headers = record.headers.iter();
         let headers = headers.map(|header| {
             let mut name_size = HEADER_JSON_BYTES + json_size(Some(header.key.as_bytes()));
@@ -307,6 +308,7 @@ impl TopicReader {
         });
         let content = json_size(record.key.as_deref())
             + json_size(record.value.as_deref())
+            + fetched.decoded.fields.front().map_or(0, String::len)
             + headers.sum::<usize>();
         Some(RECORD_JSON_BYTES + self.topic.name.as_str().len() + content)
     }
@@ -325,7 +327,13 @@ impl TopicReader {
 
         let partition = self.cursor.partition(index).get();
         let json = record_as_json(self.topic.name.as_str(), partition, &record);
-        serde_json::to_writer(out, &json).expect("writing to memory cannot fail");
+        serde_json::to_writer(&mut *out, &json).expect("writing to memory cannot fail");
+        if let Some(fields) = fetched.decoded.fields.pop_front() {
+            // They go before the closing brace.
+            out.pop();
+            out.extend(fields.as_bytes());
+            out.push(b'}');
+        }
 
         let position = &mut self.cursor.positions[index];
         *position = fetched.history.advance(*position, record.offset.next());

@@ -8,16 +8,14 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use http_body::Body as _;
-use http_body_util::BodyExt;
 use quorate_auth::Operation;
 use quorate_broker::ProduceCall;
-use quorate_gateway::{Admission, CONCURRENT_WRITES, Caller, MEMORY_TIMEOUT, Retries, Spread};
+use quorate_gateway::{Admission, CONCURRENT_WRITES, Caller, Retries, Spread};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_record::{InputRecord, RecordHeader};
@@ -25,8 +23,9 @@ use quorate_replication::Produced;
 use quorate_types::{ErrorCode, InvalidValue, Offset, PartitionId, RequestError, Timestamp};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
+use crate::body::{BodyLimit, read_body};
 use crate::conditions::{Condition, LogVersion};
 use crate::parameters::Parameters;
 use crate::problem::Problem;
@@ -34,7 +33,10 @@ use crate::reads::unavailable;
 use crate::state::HttpApi;
 use crate::topics::find_topic;
 
-const MAX_BODY_BYTES: usize = 16 << 20;
+const BODY_LIMIT: BodyLimit = BodyLimit {
+    bytes: 16 << 20,
+    advice: "send the records in several requests",
+};
 const MAX_RECORDS: usize = 10_000;
 /// The maximum number of headers of all records together.
 const MAX_HEADERS: usize = 100_000;
@@ -104,7 +106,7 @@ pub(crate) async fn receive(
         topic = find_topic(caller, Operation::Write, name).await?;
     }
 
-    let (body, memory) = read_body(admission, caller, body).await?;
+    let (body, memory) = read_body(admission, caller, body, BODY_LIMIT).await?;
     Ok(WriteRequest {
         topic,
         partition,
@@ -197,62 +199,6 @@ fn raw_record(parameters: &mut Parameters) -> Result<InputRecord, Problem> {
             .map(Timestamp::from_millis),
         ..InputRecord::default()
     })
-}
-
-/// Reads a body under the port's limits on memory and time.
-async fn read_body(
-    admission: &Admission,
-    caller: &Caller,
-    mut body: Body,
-) -> Result<(Bytes, Option<SharedPermit>), Problem> {
-    let too_large = || {
-        Problem::new(
-            ErrorCode::MessageTooLarge,
-            "the body is larger than 16 MiB; send the records in several requests",
-        )
-    };
-    if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
-        return Err(too_large());
-    }
-
-    let receive_timeout = admission.receive_timeout();
-    let deadline = Instant::now() + receive_timeout;
-    let tenant = caller.tenant();
-    let mut bytes = BytesMut::new();
-    let mut memory: Option<SharedPermit> = None;
-    loop {
-        let Ok(frame) = timeout_at(deadline, body.frame()).await else {
-            let problem = Problem::new(
-                ErrorCode::RequestTimedOut,
-                format!("the body was not received within {receive_timeout:?}"),
-            );
-            return Err(problem.with_status(StatusCode::REQUEST_TIMEOUT));
-        };
-        let Some(frame) = frame else {
-            return Ok((bytes.freeze(), memory));
-        };
-        let frame =
-            frame.map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
-        let Ok(data) = frame.into_data() else {
-            continue;
-        };
-        if bytes.len() + data.len() > MAX_BODY_BYTES {
-            return Err(too_large());
-        }
-
-        let reservation = admission.request_bytes().acquire(&tenant, data.len());
-        let Ok(permit) = timeout(MEMORY_TIMEOUT, reservation).await else {
-            return Err(Problem::new(
-                ErrorCode::ThrottlingQuotaExceeded,
-                "this node is receiving too many bytes; try again later",
-            ));
-        };
-        match &mut memory {
-            Some(memory) => memory.merge(permit),
-            None => memory = Some(permit),
-        }
-        bytes.extend_from_slice(&data);
-    }
 }
 
 /// The records of a body, within the limits on their number.

@@ -61,6 +61,8 @@ pub struct NodeTools {
     /// Overrides the minimum interval between the quorum confirmations that precede a denial of access (SEC-18). It is for
     /// a test that causes thousands of denials.
     pub confirm_interval: Option<Duration>,
+    /// See [`GatewayConfig::schema_checker`](quorate_gateway::GatewayConfig::schema_checker).
+    pub schema_checker: Option<std::path::PathBuf>,
 }
 
 /// A running node. [`Node::run`] serves until it is told to stop.
@@ -155,6 +157,10 @@ fn gateway_and_insight(
 ) -> (Gateway, Insight, Arc<Peers>) {
     let me = settings.node_id;
     let mut config = gateway_config(settings, &tls.tls);
+    config.schema_checker.clone_from(&tools.schema_checker);
+    config
+        .link_credentials
+        .clone_from(&settings.link_credentials);
     if let Some(interval) = tools.confirm_interval {
         config.confirm_interval = interval;
     }

@@ -9,6 +9,7 @@
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -46,6 +47,15 @@ pub fn process_usage(pid: u32) -> Option<ProcessUsage> {
     system::process_usage(pid)
 }
 
+/// The path with which this process can start its own program again. On Linux, it still works after an upgrade has replaced
+/// the file.
+///
+/// # Errors
+/// The operating system's error.
+pub fn own_program() -> io::Result<PathBuf> {
+    system::own_program()
+}
+
 /// The number of files and sockets that this process has open, or `None` if they cannot be counted.
 pub fn open_files() -> Option<u64> {
     system::open_files()
@@ -70,6 +80,15 @@ pub fn is_hangup_ignored() -> bool {
 /// Gives the calling thread about a quarter of a busy CPU. Only Linux has a priority for each thread.
 pub fn lower_thread_priority() {
     system::lower_thread_priority();
+}
+
+/// Keeps this process from leaving a core file if it crashes.
+pub fn disable_core_dumps() {
+    let limits = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    let _unchanged = setrlimit(Resource::Core, limits);
 }
 
 /// How many files this process may have open.

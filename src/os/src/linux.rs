@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::fs::{Advice, FsWord, fadvise, fstatfs};
@@ -57,6 +58,10 @@ pub(crate) fn process_usage(pid: u32) -> Option<ProcessUsage> {
         virtual_memory: bytes_after(&status, "VmSize:")?,
         threads: word_after(&status, "Threads:")?.parse().ok(),
     })
+}
+
+pub(crate) fn own_program() -> io::Result<PathBuf> {
+    Ok(PathBuf::from("/proc/self/exe"))
 }
 
 pub(crate) fn open_files() -> Option<u64> {

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -27,6 +28,10 @@ pub(crate) fn process_usage(pid: u32) -> Option<ProcessUsage> {
         virtual_memory: process.virtual_memory(),
         threads: None,
     })
+}
+
+pub(crate) fn own_program() -> io::Result<PathBuf> {
+    std::env::current_exe()
 }
 
 pub(crate) fn open_files() -> Option<u64> {

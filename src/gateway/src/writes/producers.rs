@@ -28,7 +28,7 @@ impl Caller {
             Mode::Off | Mode::Trial => ProducerOwner::NOBODY,
         };
 
-        if let Some(serial) = self.gateway.unused_producer_ids().lock().next() {
+        if let Some(serial) = self.gateway.access().unused_producer_ids.lock().next() {
             return Ok(ProducerId::idempotent(owner, serial));
         }
 
@@ -43,7 +43,7 @@ impl Caller {
             Outcome::ProducerIds { first, count } => {
                 let mut block = first.get()..first.get() + u64::from(count);
                 let serial = block.next().unwrap_or(first.get());
-                *self.gateway.unused_producer_ids().lock() = block;
+                *self.gateway.access().unused_producer_ids.lock() = block;
                 Ok(ProducerId::idempotent(owner, serial))
             }
             other => Err(unexpected(&other)),
