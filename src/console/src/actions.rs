@@ -86,7 +86,7 @@ async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormE
 
 async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
-    let mut record = forms::submitted_record(form)?;
+    let mut record = forms::submitted_record(console.caller(), form).await?;
 
     let partition = number(form, "partition")?.map(PartitionId::new);
     record.partition = partition.or(record.partition);

@@ -79,9 +79,72 @@ pub(crate) fn time(timestamp: Timestamp) -> Html {
     html! { time datetime=(exact) title=(exact) { (text) } }
 }
 
+/// Indents JSON text without parsing it, which preserves the order of keys and the formatting of numbers. Text
+/// that is nested so deeply that it would grow tenfold stays as it is.
+pub(crate) fn indented(json: &str) -> String {
+    let mut text = String::new();
+    let mut depth = 0_usize;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
+    let new_line = |text: &mut String, depth: usize| {
+        text.push('\n');
+        text.extend(std::iter::repeat_n("  ", depth));
+    };
+
+    let mut chars = json.chars().peekable();
+    while let Some(char) = chars.next() {
+        if text.len() > 10 * json.len() + 4_096 {
+            return json.to_owned();
+        }
+        if is_quoted {
+            text.push(char);
+            let is_closing_quote = char == '"' && !is_escaped;
+            is_quoted = !is_closing_quote;
+            is_escaped = char == '\\' && !is_escaped;
+            continue;
+        }
+
+        match char {
+            '{' | '[' => {
+                text.push(char);
+                while chars.next_if(|next| next.is_whitespace()).is_some() {}
+                if chars.peek().is_some_and(|next| !matches!(next, '}' | ']')) {
+                    depth += 1;
+                    new_line(&mut text, depth);
+                } else if let Some(end) = chars.next() {
+                    text.push(end);
+                }
+            }
+            '}' | ']' => {
+                depth = depth.saturating_sub(1);
+                new_line(&mut text, depth);
+                text.push(char);
+            }
+            ',' => {
+                text.push(char);
+                new_line(&mut text, depth);
+            }
+            ':' => text.push_str(": "),
+            char if char.is_whitespace() => {}
+            char => {
+                is_quoted = char == '"';
+                text.push(char);
+            }
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_gets_lines_and_keeps_its_order_and_numbers() {
+        let json = r#"{"z":1.50,"a": ["x, {y}", {}, []], "q":"\"\\"}"#;
+        let lines = "{\n  \"z\": 1.50,\n  \"a\": [\n    \"x, {y}\",\n    {},\n    []\n  ],\n  \"q\": \"\\\"\\\\\"\n}";
+        assert_eq!(indented(json), lines);
+    }
 
     #[test]
     fn long_numbers_are_short() {

@@ -16,6 +16,7 @@ use crate::console::Console;
 pub(crate) enum Tab {
     Overview,
     Topics,
+    Schemas,
     Groups,
     Links,
     Nodes,
@@ -24,10 +25,11 @@ pub(crate) enum Tab {
     Security,
 }
 
-const TABS: [(Tab, &str, &str); 8] = [
+const TABS: [(Tab, &str, &str); 9] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Topics, "/topics", "Topics"),
     (Tab::Groups, "/groups", "Groups"),
+    (Tab::Schemas, "/registry", "Schemas"),
     (Tab::Links, "/links", "Links"),
     (Tab::Nodes, "/nodes", "Nodes"),
     (Tab::Events, "/events", "Events"),
@@ -82,7 +84,7 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Html {
     let shows_cluster = console.shows_cluster();
     let has_links = console.caller().metadata().links().all().next().is_some();
     let is_shown = |tab| match tab {
-        Tab::Topics => true,
+        Tab::Topics | Tab::Schemas => true,
         Tab::Links => shows_cluster && (has_links || page.tab == Some(Tab::Links)),
         _ => shows_cluster,
     };

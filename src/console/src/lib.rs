@@ -6,6 +6,7 @@ mod address;
 mod assets;
 mod chart;
 mod console;
+mod decoding;
 mod failover;
 mod form;
 mod format;
@@ -82,6 +83,8 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         "/topics",
         "/topics/{topic}",
         "/topics/{topic}/{page}",
+        "/registry",
+        "/registry/{page}",
         "/groups",
         "/groups/{group}",
         "/groups/{group}/{page}",

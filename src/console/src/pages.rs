@@ -12,6 +12,7 @@ mod nodes;
 mod overview;
 mod parts;
 mod readers;
+mod registry;
 mod security;
 mod topic;
 mod topic_frame;
@@ -50,7 +51,10 @@ pub(crate) fn is_topic_page(url: &PageUrl) -> bool {
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     matches!(
         segments[..],
-        ["topics"] | ["topics", _] | ["topics", _, "messages" | "produce" | "settings"]
+        ["topics"]
+            | ["topics", _]
+            | ["topics", _, "messages" | "produce" | "settings"]
+            | ["registry", ..]
     )
 }
 
@@ -105,6 +109,9 @@ async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page,
         ["topics"] => Ok(topics::page(console, url).await),
         ["topics", topic] => topic::page(console, topic, url).await,
         ["topics", topic, "messages"] => messages::page(console, topic, url, visit).await,
+        ["registry"] => Ok(registry::list(console, url)),
+        ["registry", "subject"] => registry::subject(console, url).await,
+        ["registry", "diff"] => registry::differences(console, url).await,
         ["groups"] => Ok(groups::list(console, url).await),
         ["groups", group] => groups::page(console, group, url).await,
         ["links"] => Ok(links::list(console).await),

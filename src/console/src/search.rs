@@ -6,23 +6,23 @@
 //!
 //! Searches belong to a *tenant*, the account (usually a user) to which a caller's use of shared limits is charged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::vec::IntoIter;
 
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_auth::Tenant;
-use quorate_gateway::{Caller, PartitionMetadata};
+use quorate_gateway::{Caller, PartitionMetadata, RecordDecoder};
 use quorate_metadata::Topic;
 use quorate_net::{SharedLimit, SharedPermit};
 use quorate_record::{Batch, Filter, Record};
 use quorate_types::{Offset, PartitionId, Timestamp};
 use tokio::time::{Instant, sleep};
 
+use crate::decoding::DecodedRecord;
 use crate::records::{Batches, MAX_DECOMPRESSED, ReadError, decompress, fetch};
 
 /// The maximum numbers of concurrent searches, and of pages that follow a topic. Each principal gets a share (SEC-31).
@@ -43,8 +43,8 @@ const MAX_LOOKUPS: usize = 16;
 const MAX_DOWNLOADS: usize = 4;
 /// A search ends when its page has not polled it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this time, a scan finishes its current batch and gives up its thread. One fetch can return thousands of batches,
-/// each of which may decompress to the maximum size.
+/// After this time, a scan finishes its current batch, or its current record if that has a schema, and gives up its thread.
+/// One fetch can return thousands of batches, each of which may decompress to the maximum size.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 /// The number of characters of a key and of a value that the result list shows.
 const MAX_KEY_CHARS: usize = 80;
@@ -145,6 +145,9 @@ pub(crate) struct Progress {
     pub(crate) error: Option<String>,
     /// The number of results that were dropped because they exceeded the limit.
     pub(crate) dropped: u64,
+    /// The number of records that name a schema but could not be decoded, and the reason for the first of them.
+    pub(crate) undecodable: u64,
+    pub(crate) undecodable_reason: Option<String>,
 }
 
 /// The state that a search's task shares with its page.
@@ -314,6 +317,8 @@ struct ScanResult {
     /// The number of results that were dropped because they exceeded the limit.
     dropped: u64,
     read: u64,
+    undecodable: u64,
+    undecodable_reason: Option<String>,
     /// The timestamps of the first and the last record that were read.
     first: Option<Timestamp>,
     last: Option<Timestamp>,
@@ -340,9 +345,19 @@ impl SearchHit {
     }
 }
 
+/// Whether a scan's decoder may lack a schema that was registered a moment ago. A scan refreshes it at most once.
+enum DecoderFreshness {
+    Unchecked,
+    /// The scan has stopped before this record, whose schema the decoder lacks.
+    Stale(Record),
+    Refreshed,
+}
+
 /// Filters the batches of one fetch. It runs on a blocking thread, because decompression and regexes can be slow.
 struct Scanner {
-    batches: IntoIter<(Batch, bool)>,
+    batches: VecDeque<(Batch, bool)>,
+    decoder: RecordDecoder,
+    freshness: DecoderFreshness,
     partition: PartitionId,
     offsets: Range<Offset>,
     filter: Arc<Filter>,
@@ -352,11 +367,15 @@ struct Scanner {
 }
 
 impl Scanner {
-    /// Scans at least one of the remaining batches, and continues for up to [`TIME_SLICE`].
+    /// Scans the remaining batches for about [`TIME_SLICE`].
     fn scan_time_slice(mut self) -> Result<Self, ReadError> {
         let start = Instant::now();
-        while let Some((batch, is_aborted)) = self.batches.next() {
-            self.scan_batch(&batch, is_aborted)?;
+        while let Some((batch, is_aborted)) = self.batches.pop_front() {
+            if let Some(offset) = self.scan_batch(&batch, is_aborted)? {
+                self.offsets.start = offset;
+                self.batches.push_front((batch, is_aborted));
+                break;
+            }
             if start.elapsed() >= TIME_SLICE {
                 break;
             }
@@ -364,15 +383,34 @@ impl Scanner {
         Ok(self)
     }
 
-    fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<(), ReadError> {
+    /// Returns the offset at which to continue if the batch was not scanned to its end.
+    fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<Option<Offset>, ReadError> {
         let scan = &mut self.scan;
         let records = batch.iter(MAX_DECOMPRESSED)?;
+        // Only the time since the first decoded record counts, because a batch that is continued is decompressed again.
+        let mut decoding_start = None;
 
         for result in records {
             let record = result?;
             if !self.offsets.contains(&record.offset) {
                 continue;
             }
+
+            let decoded = DecodedRecord::new(&mut self.decoder, &record);
+            let names_schema = decoded.names_schema();
+            if names_schema
+                && matches!(self.freshness, DecoderFreshness::Unchecked)
+                && self.decoder.may_be_stale(&record)
+            {
+                self.freshness = DecoderFreshness::Stale(record.detached());
+                return Ok(Some(record.offset));
+            }
+            if let Some(reason) = decoded.problem() {
+                scan.undecodable += 1;
+                scan.undecodable_reason
+                    .get_or_insert_with(|| preview(reason.to_string().as_bytes(), MAX_VALUE_CHARS));
+            }
+            let record = decoded.apply_to(record);
 
             scan.read += 1;
             scan.first.get_or_insert(record.timestamp);
@@ -386,8 +424,13 @@ impl Scanner {
             if scan.hits.len() >= 2 * MAX_HITS {
                 scan.dropped += self.query.sort_and_truncate(&mut scan.hits);
             }
+            if names_schema
+                && decoding_start.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE
+            {
+                return Ok(Some(record.offset.next()));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -614,8 +657,11 @@ impl Search {
         partition: PartitionId,
         offsets: Range<Offset>,
     ) -> Result<ScanResult, ReadError> {
+        let registry = self.caller.registry();
         let mut scanner = Scanner {
-            batches: batches.into_iter(),
+            batches: batches.into(),
+            decoder: registry.decoder(),
+            freshness: DecoderFreshness::Unchecked,
             partition,
             offsets,
             filter: Arc::clone(&self.filter),
@@ -624,8 +670,13 @@ impl Search {
             scan: ScanResult::default(),
         };
 
-        while !scanner.batches.as_slice().is_empty() && !self.state.must_end() {
+        while !scanner.batches.is_empty() && !self.state.must_end() {
             scanner = decompress(&self.caller, move || scanner.scan_time_slice()).await??;
+            if let DecoderFreshness::Stale(record) = &scanner.freshness {
+                registry.await_schemas([record]).await;
+                scanner.decoder = registry.decoder();
+                scanner.freshness = DecoderFreshness::Refreshed;
+            }
         }
         Ok(scanner.scan)
     }
@@ -633,6 +684,10 @@ impl Search {
     fn add(&self, scan: ScanResult) {
         let mut progress = self.state.progress.lock();
         progress.read += scan.read;
+        progress.undecodable += scan.undecodable;
+        if progress.undecodable_reason.is_none() {
+            progress.undecodable_reason = scan.undecodable_reason;
+        }
         if scan.hits.is_empty() {
             return;
         }

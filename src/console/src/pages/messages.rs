@@ -222,6 +222,13 @@ fn search_status(query: &SearchQuery, progress: &Progress, visit: Visit, url: &P
                 span { "Before " (time(before)) ". " a href=(url.with("before", None)) { "Show the newest" } }
             }
             @if let Some(error) = &progress.error { span.bad { (with_code(&sentence(error))) } }
+            @if let Some(reason) = &progress.undecodable_reason {
+                span.warn {
+                    (counted(progress.undecodable, "record", "records")) " could not be decoded"
+                    @if !query.filter.is_empty() { ", so the filter saw only raw bytes" }
+                    ": " (with_code(reason)) "."
+                }
+            }
             // The Stop button needs the script, so it is added only by live updates.
             @if !progress.is_done && visit == Visit::Live {
                 button type="button" data-post={ "/search/stop?page=" (url.encoded()) } { "Stop" }

@@ -7,6 +7,7 @@ use quorate_types::words::counted;
 use quorate_types::{PartitionId, TopicPartition};
 
 use super::links::read_only_mirror;
+use super::registry::topic_subjects;
 use super::topics::partitions_state;
 use crate::address::segment;
 use crate::console::Console;
@@ -34,6 +35,7 @@ pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Html {
     let subtitle = html! {
         (counted(topic.partitions.into(), "partition", "partitions")) " with "
         (counted(replicas as u64, "replica", "replicas")) " each. " (partitions_state(&counts))
+        (topic_subjects(console, topic))
         @if let Some(mirror) = mirror {
             " · read-only mirror of link "
             @if console.shows_cluster() { a href={ "/links/" (mirror.link) } { u { (mirror.link) } } } @else { (mirror.link) }

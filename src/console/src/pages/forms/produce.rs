@@ -3,19 +3,30 @@
 //! Browsers change what a text field contains: they replace NUL, rewrite line breaks, and cannot tell null from empty. A
 //! record that would not survive that is edited as JSON instead, in the format of `quorate consume --format json`.
 
+mod encoding;
+
 use maud::{Html, html};
+use quorate_gateway::Caller;
 use quorate_metadata::Topic;
 use quorate_record::{InputRecord, Record, RecordHeader, put_record};
+use quorate_types::RecordPart;
 use serde_json::Map;
 
+use self::encoding::Encoding;
 use super::{Change, find, post, static_page, topic_fields};
 use crate::address::PageUrl;
 use crate::console::Console;
+use crate::decoding::DecodedRecord;
 use crate::form::{Form, FormError};
+use crate::format::indented;
 use crate::layout::{Page, Tab};
 use crate::pages::NotFound;
 use crate::pages::messages::record;
 use crate::pages::topic_frame::{TopicTab, frame};
+
+/// The maximum size of a record that can be edited. Escaping makes its text up to seven times as large (SEC-35).
+const MAX_BYTES: usize = 2 << 20;
+const MAX_HEADERS: usize = 10_000;
 
 /// A record in the form's text fields.
 #[derive(Default)]
@@ -112,8 +123,17 @@ fn json_field(form: &Form, json: &str) -> Html {
     }
 }
 
-/// Parses the record in a submitted form.
-pub(crate) fn submitted_record(form: &PageUrl) -> Result<InputRecord, FormError> {
+/// Parses the record in a submitted form, and encodes it with the schemas that the form names.
+pub(crate) async fn submitted_record(
+    caller: &Caller,
+    form: &PageUrl,
+) -> Result<InputRecord, FormError> {
+    let mut record = parse_record(form)?;
+    encoding::apply(caller, form, &mut record).await?;
+    Ok(record)
+}
+
+fn parse_record(form: &PageUrl) -> Result<InputRecord, FormError> {
     let field = |name| form.get(name).unwrap_or_default();
     if form.has("record") {
         let result = serde_json::from_str(field("record"));
@@ -129,11 +149,7 @@ pub(crate) fn submitted_record(form: &PageUrl) -> Result<InputRecord, FormError>
     fields.parse()
 }
 
-/// Whether a record is small enough to be edited. Escaping makes its text up to seven times as large (SEC-35).
 fn fits_form(record: &Record) -> bool {
-    const MAX_BYTES: usize = 2 << 20;
-    const MAX_HEADERS: usize = 10_000;
-
     record.content_len() <= MAX_BYTES && record.headers.len() <= MAX_HEADERS
 }
 
@@ -159,16 +175,68 @@ async fn original(
     Err(NotFound(format!("The record to copy {problem}.")))
 }
 
+/// The schemas with which the form starts.
+#[derive(Default)]
+struct Encodings {
+    key: Encoding,
+    value: Encoding,
+    /// Whether submitting a copy unchanged would write other bytes than the original has.
+    changes_bytes: bool,
+}
+
+/// Replaces the parts of a record to copy that have a schema with their JSON, unless that is too large for the form.
+async fn decode_for_editing(caller: &Caller, record: &mut Record) -> Encodings {
+    let decoded = DecodedRecord::load(caller, record).await;
+    let mut encodings = Encodings::default();
+    for (part, bytes, encoding) in [
+        (RecordPart::Key, &mut record.key, &mut encodings.key),
+        (RecordPart::Value, &mut record.value, &mut encodings.value),
+    ] {
+        let Some(decoded) = decoded
+            .part(part)
+            .filter(|decoded| decoded.json.len() <= MAX_BYTES)
+        else {
+            continue;
+        };
+        let json = decoded.json.clone();
+        let copy = Encoding::of(decoded).encode(caller, part, json.clone().into(), part.name());
+        encodings.changes_bytes |= copy.await.ok() != *bytes;
+
+        *encoding = Encoding::of(decoded);
+        *bytes = Some(json.into());
+    }
+
+    // In the form for JSON records, line breaks would be escaped.
+    if let Some(value) = decoded.part(RecordPart::Value)
+        && value.json.len() <= MAX_BYTES / 16
+        && TextFields::of(record).is_some()
+    {
+        record.value = Some(indented(&value.json).into());
+    }
+    encodings
+}
+
 /// Renders the form, which may be prefilled from an existing record.
 pub(super) async fn page(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
-    let original = original(console, &topic, form).await?;
+    let caller = console.caller();
+    let mut original = original(console, &topic, form).await?;
+    let encodings = match &mut original {
+        Some(_) if form.get("raw").is_some() => Encodings::default(),
+        Some(record) => decode_for_editing(caller, record).await,
+        None => Encodings {
+            key: Encoding::default_for(caller, &topic, RecordPart::Key),
+            value: Encoding::default_for(caller, &topic, RecordPart::Value),
+            changes_bytes: false,
+        },
+    };
+
     let text_fields = match &original {
         Some(record) => TextFields::of(record),
         None if form.values().has("record") => None,
         None => Some(TextFields::default()),
     };
-    let (record_fields, command) = match text_fields {
+    let (record_fields, mut command) = match text_fields {
         Some(fields) => (
             fields.render(form),
             format!("echo VALUE | quorate produce {name}"),
@@ -178,10 +246,20 @@ pub(super) async fn page(console: &Console, name: &str, form: &Form) -> Result<P
             format!("quorate produce {name} --input-format json"),
         ),
     };
+    if encodings.value.is_set() {
+        command += " --value-schema";
+    }
 
     let fields = html! {
         (topic_fields(&topic))
+        @if encodings.changes_bytes {
+            p.warn {
+                "Encoding this JSON does not reproduce the record's bytes. For example, the record may have fields that its schema lacks, \
+                 or name its schema in a header. " a href=(form.values().with("raw", Some("true"))) { u { "Copy the raw bytes instead" } }
+            }
+        }
         (record_fields)
+        (encoding::fields(caller, form, &encodings.key, &encodings.value))
         (form.field("partition", "Partition", &html! { input name="partition" type="number" min="0" max=(topic.partitions - 1) value=(form.value("partition", "")) placeholder="chosen automatically"; }))
     };
     let change = Change {

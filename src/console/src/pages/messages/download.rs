@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::iter::Peekable;
+use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
 use axum::body::Body;
@@ -12,9 +13,9 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures::stream;
 use quorate_auth::Operation;
-use quorate_gateway::TopicKey;
+use quorate_gateway::{Caller, TopicKey};
 use quorate_metadata::Topic;
-use quorate_record::record_as_json;
+use quorate_record::{Record, record_as_json};
 use quorate_types::{Offset, PartitionId};
 
 use super::query::parse_query;
@@ -26,12 +27,39 @@ use crate::records::{pick, read_batch};
 
 /// The maximum number of record headers that are downloaded from one batch. As JSON, each takes about 700 bytes (SEC-35).
 const MAX_HEADERS: usize = 50_000;
+/// Once the lines of one batch have reached this size or taken this long, its remaining records get only their raw bytes.
+const MAX_DECODED_BYTES: usize = 16 << 20;
+const MAX_DECODING_TIME: Duration = Duration::from_secs(2);
 
 /// The positions of the records that remain to be read, sorted by partition and offset.
 type Positions = Peekable<IntoIter<(PartitionId, Offset)>>;
 
 fn refuse(status: StatusCode, message: &str) -> Response {
     (status, format!("{message}\n")).into_response()
+}
+
+/// Formats records, with the JSON of keys and values that have a schema in addition to their bytes.
+async fn format_lines(
+    caller: &Caller,
+    topic: &Topic,
+    partition: PartitionId,
+    records: Vec<Record>,
+) -> Option<String> {
+    let name = topic.name.clone();
+    let mut decoder = caller.registry().decoder();
+    let job = caller.gateway().record_work().run(move || {
+        let start = Instant::now();
+        let mut lines = String::new();
+        for record in &records {
+            lines += &record_as_json(name.as_str(), partition.get(), record).to_string();
+            if lines.len() < MAX_DECODED_BYTES && start.elapsed() < MAX_DECODING_TIME {
+                lines.insert_str(lines.len() - 1, &decoder.json_fields(record));
+            }
+            lines.push('\n');
+        }
+        lines
+    });
+    job.await.ok()
 }
 
 /// Reads and formats the next records that share a batch. Returns `None` when no records remain.
@@ -65,16 +93,8 @@ async fn next_lines(
         })
     };
 
-    let format_lines = async {
-        read_records.await.map(|records| {
-            let name = topic.name.as_str();
-            let lines = records
-                .iter()
-                .map(|record| format!("{}\n", record_as_json(name, number.get(), record)));
-            lines.collect::<String>()
-        })
-    };
-    let lines = match within_quota(caller, format_lines).await {
+    let lines = async { format_lines(caller, topic, number, read_records.await?).await };
+    let lines = match within_quota(caller, lines).await {
         Ok(lines) => lines,
         Err(error) => return Some(Err(io::Error::other(error.message))),
     };

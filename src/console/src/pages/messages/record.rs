@@ -7,16 +7,20 @@ use maud::{Html, html};
 use quorate_metadata::Topic;
 use quorate_record::Record;
 use quorate_types::words::with_commas;
-use quorate_types::{Offset, PartitionId};
+use quorate_types::{Offset, PartitionId, RecordPart};
 
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
-use crate::format::{size, time};
+use crate::decoding::DecodedRecord;
+use crate::format::{indented, size, time, with_code};
+use crate::pages::registry::schema_link;
 use crate::records::{ReadError, pick, read_batch};
 use crate::search::preview;
 
 /// The maximum number of bytes of a value that are shown.
 const MAX_SHOWN: usize = 64 << 10;
+/// The maximum number of raw bytes that are shown of a decoded key.
+const MAX_SHOWN_KEY: usize = 128;
 /// The maximum number of headers that are shown.
 const MAX_SHOWN_HEADERS: usize = 200;
 
@@ -51,58 +55,6 @@ pub(crate) async fn read(
     Ok(records.and_then(|mut records| records.pop()))
 }
 
-/// Indents JSON text without parsing it, which preserves the order of keys and the formatting of numbers.
-fn indented(json: &str) -> String {
-    let mut text = String::new();
-    let mut depth = 0_usize;
-    let mut is_quoted = false;
-    let mut is_escaped = false;
-    let new_line = |text: &mut String, depth: usize| {
-        text.push('\n');
-        text.extend(std::iter::repeat_n("  ", depth));
-    };
-
-    let mut chars = json.chars().peekable();
-    while let Some(char) = chars.next() {
-        if is_quoted {
-            text.push(char);
-            let is_closing_quote = char == '"' && !is_escaped;
-            is_quoted = !is_closing_quote;
-            is_escaped = char == '\\' && !is_escaped;
-            continue;
-        }
-
-        match char {
-            '{' | '[' => {
-                text.push(char);
-                while chars.next_if(|next| next.is_whitespace()).is_some() {}
-                if chars.peek().is_some_and(|next| !matches!(next, '}' | ']')) {
-                    depth += 1;
-                    new_line(&mut text, depth);
-                } else if let Some(end) = chars.next() {
-                    text.push(end);
-                }
-            }
-            '}' | ']' => {
-                depth = depth.saturating_sub(1);
-                new_line(&mut text, depth);
-                text.push(char);
-            }
-            ',' => {
-                text.push(char);
-                new_line(&mut text, depth);
-            }
-            ':' => text.push_str(": "),
-            char if char.is_whitespace() => {}
-            char => {
-                is_quoted = char == '"';
-                text.push(char);
-            }
-        }
-    }
-    text
-}
-
 /// Formats bytes like `hexdump -C`.
 fn hex(bytes: &[u8]) -> String {
     let mut text = String::new();
@@ -131,7 +83,7 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
     if let Ok(text) = std::str::from_utf8(value) {
         let is_json = value.len() <= MAX_SHOWN
             && text.starts_with(['{', '['])
-            && serde_json::from_str::<serde_json::Value>(text).is_ok();
+            && quorate_types::parse_json(value).is_ok();
         if is_json {
             views.push(("JSON", indented(text)));
         }
@@ -170,7 +122,16 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
     };
 
     let value = record.value.as_deref();
-    let views = value.map(views).unwrap_or_default();
+    let decoded = DecodedRecord::load(console.caller(), &record).await;
+    let mut views = value.map(views).unwrap_or_default();
+    if let Some(value) = decoded.part(RecordPart::Value) {
+        // With its schema in a header, the value itself can be JSON.
+        views.retain(|(name, _)| *name != "JSON");
+        views.insert(
+            0,
+            ("JSON", indented(&preview(value.json.as_bytes(), MAX_SHOWN))),
+        );
+    }
     let selected_view = views
         .iter()
         .find(|(name, _)| url.get("as") == Some(name))
@@ -186,7 +147,16 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
             h2 { "Partition " (partition) ", offset " (with_commas(offset.get())) span.r { (close) } }
             dl {
                 dt { "Time" } dd { (time(record.timestamp)) }
-                dt { "Key" } dd.m { @match record.key.as_deref() { Some(key) => (preview(key, 500)), None => span.q { "none" } } }
+                @match (record.key.as_deref(), decoded.part(RecordPart::Key)) {
+                    (Some(raw), Some(key)) => {
+                        dt { "Key" } dd.m { (preview(key.json.as_bytes(), 500)) }
+                        dt { "Key bytes" } dd.m { @for byte in raw.iter().take(MAX_SHOWN_KEY) { (format!("{byte:02x} ")) } @if raw.len() > MAX_SHOWN_KEY { "…" } }
+                        dt { "Key schema" } dd { (schema_link(console, topic, key)) }
+                    }
+                    (Some(key), None) => { dt { "Key" } dd.m { (preview(key, 500)) } }
+                    (None, _) => { dt { "Key" } dd.m { span.q { "none" } } }
+                }
+                @if let Some(value) = decoded.part(RecordPart::Value) { dt { "Value schema" } dd { (schema_link(console, topic, value)) } }
                 @if !record.headers.is_empty() {
                     dt { "Headers" } dd.m {
                         @for header in record.headers.iter().take(MAX_SHOWN_HEADERS) {
@@ -199,6 +169,7 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
                 }
                 dt { "Size" } dd { (size(bytes as u64)) }
             }
+            @if let Some(reason) = decoded.problem() { p.warn { "The record cannot be decoded: " (with_code(&preview(reason.to_string().as_bytes(), 500))) "." } }
             @match selected_view {
                 None => p.q { "The record is a tombstone: its value is null." },
                 Some((name, text)) => {
@@ -217,13 +188,6 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn json_gets_lines_and_keeps_its_order_and_numbers() {
-        let json = r#"{"z":1.50,"a": ["x, {y}", {}, []], "q":"\"\\"}"#;
-        let lines = "{\n  \"z\": 1.50,\n  \"a\": [\n    \"x, {y}\",\n    {},\n    []\n  ],\n  \"q\": \"\\\"\\\\\"\n}";
-        assert_eq!(indented(json), lines);
-    }
 
     #[test]
     fn bytes_are_shown_with_their_letters() {
