@@ -19,6 +19,7 @@ use crate::commands::log::args::LogCommand;
 use crate::commands::partition::args::PartitionCommand;
 use crate::commands::produce::args::ProduceArgs;
 use crate::commands::recover::args::RecoverArgs;
+use crate::commands::schema::args::SchemaCommand;
 use crate::commands::security::args::{
     AclCommand, CertCommand, QuotaCommand, SecurityArgs, UserCommand,
 };
@@ -77,6 +78,15 @@ pub enum Command {
             quorate group reset-offsets billing --topic orders --to-earliest"
     )]
     Group(GroupCommand),
+    /// List, show, register, check and delete the schemas in the built-in schema registry
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate schema register orders-value order.avsc\n  \
+            quorate schema list\n  \
+            quorate schema show orders-value"
+    )]
+    Schema(SchemaCommand),
     /// List and abort open transactions
     #[command(
         subcommand,

@@ -13,6 +13,7 @@ pub(crate) mod partition;
 pub(crate) mod produce;
 mod reading;
 pub(crate) mod recover;
+pub(crate) mod schema;
 pub(crate) mod security;
 pub(crate) mod top;
 pub(crate) mod topic;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate, Shell};
 use futures::future::select_ok;
-use quorate_client::{Client, ClientError, ClientOptions, Detail};
+use quorate_client::{Client, ClientError, ClientOptions, Detail, Method, RegistryClient};
 use quorate_proto::v1::GroupSummary;
 use quorate_types::Endpoint;
 use tokio::runtime::Builder;
@@ -66,6 +66,17 @@ pub(crate) fn topics() -> ArgValueCompleter {
         candidates(prefix, async |client| {
             let topics = client.list_topics().await?;
             Ok(topics.into_iter().map(|topic| topic.name).collect())
+        })
+    })
+}
+
+/// Completes names of the schema registry's subjects.
+pub(crate) fn subjects() -> ArgValueCompleter {
+    ArgValueCompleter::new(|prefix: &OsStr| {
+        candidates(prefix, async |client| {
+            let registry = RegistryClient::for_cluster(&client);
+            let response = registry.request(Method::GET, "/subjects", None).await;
+            response.map_err(|error| ClientError::Protocol(error.to_string()))
         })
     })
 }

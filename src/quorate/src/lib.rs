@@ -40,6 +40,13 @@ pub use crate::dev::node_plan::{NodePlan, controllers};
 /// Runs the command line. The exit code is 0 on success, 2 for invalid usage, 3 for a conditional write that
 /// conflicts, and 1 for any other failure.
 pub fn main() -> ExitCode {
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|argument| argument == quorate_node::CHECK_SCHEMA_COMMAND)
+    {
+        return quorate_node::serve_schema_check();
+    }
+
     let signals = BlockedSignals::block();
     completion::exit_if_completion_request(cli::command);
     let cli = cli::parse();
@@ -135,6 +142,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Produce(args) => commands::produce::run(&global, args).await,
         Command::Consume(args) => commands::consume::run(&global, args).await,
         Command::Group(action) => commands::group::run(&global, action).await,
+        Command::Schema(action) => commands::schema::run(&global, action).await,
         Command::Transaction(action) => commands::transaction::run(&global, action).await,
         Command::Broker(action) => commands::broker::run(&global, action).await,
         Command::Cluster(action) => commands::cluster::run(&global, action).await,

@@ -222,6 +222,10 @@ pub(crate) async fn run(
         log_level: Some(logging.control()),
         metrics: Some(metrics),
         confirm_interval: None,
+        schema_checker: Some(
+            quorate_os::own_program()
+                .map_err(|error| Failure::new("cannot find the path of this program", error))?,
+        ),
     };
 
     let result = tokio::select! {

@@ -1,6 +1,7 @@
 //! `quorate consume` without a group or queue: reads partitions directly.
 
 pub(crate) mod args;
+mod decoder;
 mod format;
 mod group;
 mod last;
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_client::{
-    Client, ClientError, Consumer, ConsumerOptions, TopicPartition, TopicPartitionOffset,
+    Client, ClientError, Consumer, ConsumerOptions, RegistryClient, TopicPartition,
+    TopicPartitionOffset,
 };
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
 use quorate_types::{ErrorCode, Offset, PartitionId};
@@ -23,6 +25,7 @@ use tokio::time::sleep;
 
 use crate::client::{client, client_failure};
 use crate::commands::consume::args::ConsumeArgs;
+use crate::commands::consume::decoder::Decoder;
 use crate::commands::consume::format::Format;
 use crate::commands::reading::{
     find_offset, refuse_duplicates, skip_corrupt_records, skip_deleted_records, start_hint,
@@ -164,20 +167,24 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
     }
 
     let client = client(global)?.with_isolation(args.isolation.into());
+    let needs_schemas = !args.raw && (format != Format::Raw || args.filter.is_some());
+    let registry = needs_schemas.then(|| RegistryClient::for_cluster(&client));
+    let decoder = &mut Decoder::new(registry, args.filter.clone());
+
     if let Some(group) = &args.group {
-        return group::run(&client, &args, group, &format).await;
+        return group::run(&client, &args, group, &format, decoder).await;
     }
     if let Some(queue) = &args.queue {
-        return queue::run(&client, &args, queue, &format).await;
+        return queue::run(&client, &args, queue, &format, decoder).await;
     }
     if let Some(count) = args.last {
         let partitions = partitions_to_read(&client, &args).await?;
-        return last::print(&client, &args, &format, partitions, count as usize).await;
+        return last::print(&client, &args, &format, decoder, partitions, count as usize).await;
     }
 
     let has_printed = Cell::new(false);
     tokio::select! {
-        outcome = read(&client, &args, &format, &has_printed) => outcome,
+        outcome = read(&client, &args, &format, decoder, &has_printed) => outcome,
         // Without --from, existing records are not printed, which surprises new users.
         never = explain_silence(&args, &has_printed) => match never {},
         // Without this, `consume … | head` would end only when the next record arrives.
@@ -203,6 +210,7 @@ async fn read(
     client: &Client,
     args: &ConsumeArgs,
     format: &Format,
+    decoder: &mut Decoder,
     has_printed: &Cell<bool>,
 ) -> Outcome {
     let lookups = Semaphore::new(MAX_CONCURRENT_LOOKUPS);
@@ -241,7 +249,7 @@ async fn read(
         let Some(result) = result else {
             break;
         };
-        let mut consumed = match result {
+        let consumed = match result {
             Ok(consumed) => consumed,
             Err(error) => {
                 let (key, next) = skip_records(&mut consumer, error, args)?;
@@ -258,13 +266,11 @@ async fn read(
             continue;
         }
 
-        let partition = consumed.partition;
-        consumed
-            .records
-            .retain(|record| args.filter.matches(partition, record));
         let until = if args.exit_at_end { end } else { None };
-        let count = format.write_all(&mut out, &consumed, until, &mut remaining);
-        has_printed.set(has_printed.get() || count.map_err(Failure::stdout)? > 0);
+        let count = format
+            .write_all(&mut out, decoder, &consumed, until, &mut remaining)
+            .await?;
+        has_printed.set(has_printed.get() || count > 0);
         if until.is_some_and(|end| consumed.next >= end) {
             ends.remove(&key);
         }

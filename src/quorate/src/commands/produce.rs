@@ -3,6 +3,7 @@
 
 pub(crate) mod args;
 mod conditional;
+pub(crate) mod encoder;
 pub(crate) mod input;
 pub(crate) mod json_record;
 pub(crate) mod record_input;
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::client_with_notices;
 use crate::commands::produce::args::{InputFormat, ProduceArgs};
+use crate::commands::produce::encoder::Encoder;
 use crate::commands::produce::input::{
     common_headers, record_name, set_delivery_time, too_large, write_failure,
 };
@@ -129,7 +131,11 @@ struct RecordSender<'a> {
 impl RecordSender<'_> {
     /// Sends records until the input ends, a signal arrives or a record cannot be sent. Records that are too large for
     /// any topic are counted as failed and skipped. Returns whether the end of the input was reached.
-    async fn run(&self, delivery_sender: mpsc::Sender<Vec<SendResult>>) -> Result<bool, Failure> {
+    async fn run(
+        &self,
+        mut encoder: Encoder<'_>,
+        delivery_sender: mpsc::Sender<Vec<SendResult>>,
+    ) -> Result<bool, Failure> {
         let what = format!("cannot produce to {}", self.args.topic);
         let mut blocks = record_input::read(self.args)?;
         let mut number = 0_u64;
@@ -149,7 +155,7 @@ impl RecordSender<'_> {
             let mut outcome = Ok(());
             for line in block {
                 number += 1;
-                match record_input::decode(self.args, line) {
+                match encoder.record(line).await {
                     Ok(record) => match self.send(record).await {
                         Some(Ok(delivery)) => deliveries.push(Ok(delivery)),
                         Some(Err(error)) => outcome = Err(write_failure(self.args, &what, &error)),
@@ -200,6 +206,14 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
         );
     }
 
+    if args.key_schema.is_some()
+        && args.input_format == InputFormat::Text
+        && args.key_separator.is_none()
+    {
+        let reason = "--key-schema has no effect, because the records have no keys";
+        return Err(Failure::usage(what, reason).hint("add --key-separator or --input-format json"));
+    }
+
     // Hide the progress line if the user types records in the terminal, because it would erase them.
     let bar = if record_input::is_interactive(&args) {
         ProgressBar::hidden()
@@ -212,26 +226,30 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     let client = client_with_notices(global, print_notice)?;
 
     let mut stop = Stop::new()?;
-    let topic = tokio::select! {
-        topic = client.topic(&args.topic) => topic,
+    let prepare = async {
+        let topic = client.topic(&args.topic).await;
+        let topic = topic.map_err(|error| write_failure(&args, &what, &error))?;
+        Ok((topic, Encoder::new(&client, &args).await?))
+    };
+    let (topic, encoder) = tokio::select! {
+        result = prepare => result?,
         () = stop.wait() => {
             let reason = "interrupted before the cluster responded; nothing was written";
-            return Err(Failure::new(what, reason));
+            return Err(Failure::new(&what, reason));
         }
     };
-    let topic = topic.map_err(|error| write_failure(&args, &what, &error))?;
 
     if record_input::is_interactive(&args) {
         output::notice("type one record per line, and press Ctrl-D to finish");
     }
     if let Some(expected) = args.expect_offset {
         bar.finish_and_clear();
-        return conditional::run(global, &client, &args, &topic, expected, stop).await;
+        return conditional::run(global, &client, &args, encoder, &topic, expected, stop).await;
     }
     if let Some(id) = args.transaction.clone() {
         bar.finish_and_clear();
         let id = id.unwrap_or_else(|| format!("quorate-produce-{:016x}", rand::random::<u64>()));
-        return transaction::produce(global, &client, &args, &id, stop).await;
+        return transaction::produce(global, &client, &args, encoder, &id, stop).await;
     }
 
     let producer = client.producer(ProducerOptions {
@@ -265,7 +283,7 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
         on_failure,
     ));
 
-    let input_result = sender.run(delivery_sender).await;
+    let input_result = sender.run(encoder, delivery_sender).await;
     shutdown.waiting.run_until_cancelled(producer.flush()).await;
     let tally = counter.await.map_err(|error| Failure::new(&what, error))?;
     bar.finish_and_clear();

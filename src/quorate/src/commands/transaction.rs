@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::client::{client, client_failure};
 use crate::commands::produce::args::ProduceArgs;
+use crate::commands::produce::encoder::Encoder;
 use crate::commands::produce::input::{
     common_headers, record_name, set_delivery_time, too_large, write_failure,
 };
@@ -141,6 +142,7 @@ pub(crate) async fn produce(
     global: &Global,
     client: &Client,
     args: &ProduceArgs,
+    encoder: Encoder<'_>,
     id: &str,
     mut stop: Stop,
 ) -> Outcome {
@@ -156,7 +158,7 @@ pub(crate) async fn produce(
         .map_err(|error| client_failure(&what, &error))?;
 
     let result = tokio::select! {
-        result = send_input(&mut transaction, args, &what) => result,
+        result = send_input(&mut transaction, args, encoder, &what) => result,
         () = stop.wait() => Err(Failure::new(&what, "interrupted")),
     };
     let count = match result {
@@ -197,6 +199,7 @@ pub(crate) async fn produce(
 async fn send_input(
     transaction: &mut Transaction<'_>,
     args: &ProduceArgs,
+    mut encoder: Encoder<'_>,
     what: &str,
 ) -> Result<u64, Failure> {
     let mut blocks = record_input::read(args)?;
@@ -206,7 +209,7 @@ async fn send_input(
     while let Some(block) = blocks.recv().await {
         for line in block.map_err(|error| Failure::new(what, error))? {
             count += 1;
-            let mut input = record_input::decode(args, line).map_err(|error| {
+            let mut input = encoder.record(line).await.map_err(|error| {
                 let reason = match error {
                     InputError::TooLarge => too_large().to_string(),
                     InputError::Malformed(reason) => reason.to_string(),

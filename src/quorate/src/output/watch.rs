@@ -13,6 +13,7 @@ use crate::commands::cluster::args::ClusterCommand;
 use crate::commands::group::args::GroupCommand;
 use crate::commands::link::args::LinkCommand;
 use crate::commands::partition::args::PartitionCommand;
+use crate::commands::schema::args::SchemaCommand;
 use crate::commands::topic::args::TopicCommand;
 use crate::commands::transaction::TransactionCommand;
 use crate::failure::{Failure, Outcome};
@@ -36,6 +37,7 @@ fn is_read_only(command: &Command) -> bool {
         }
         Command::Partition(PartitionCommand::Describe { .. } | PartitionCommand::Moves { .. })
         | Command::Broker(BrokerCommand::List)
+        | Command::Schema(SchemaCommand::List { .. } | SchemaCommand::Show(_))
         | Command::Transaction(TransactionCommand::List) => true,
         Command::Cluster(action) => matches!(
             action,

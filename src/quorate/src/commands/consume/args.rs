@@ -35,6 +35,11 @@ use crate::parse::{Start, filter, start};
     a template    text with the fields {topic} {partition} {offset} {key} {value} {headers}\n                \
     {timestamp} (RFC 3339) {timestamp_ms} and the escapes \\t \\n \\\\ {{ }};\n                \
     a newline is added after each record\n\n\
+    Schemas:\n\
+    Templates and --where see a key or value as JSON if it was written with a schema in the \
+    registry. The formats json and raw keep its bytes, and json adds the fields key_json, \
+    key_schema_id, value_json and value_schema_id, and for Protobuf key_message and \
+    value_message.\n\n\
     Consumer groups (--group):\n\
     The members of a group divide the partitions among themselves. Each member resumes from the \
     group's committed offsets and commits the records that it has printed. --from applies only \
@@ -62,9 +67,8 @@ pub struct ConsumeArgs {
 
     /// Print only records that match a filter, such as 'status = paid and total > 400', or that
     /// contain the given text
-    #[arg(long = "where", value_parser = filter, default_value = "", hide_default_value = true,
-        conflicts_with = "group", value_name = "FILTER")]
-    pub filter: Filter,
+    #[arg(long = "where", value_parser = filter, conflicts_with = "group", value_name = "FILTER")]
+    pub filter: Option<Filter>,
 
     /// Print the newest N records across all partitions, oldest first, and exit
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000),
@@ -91,6 +95,10 @@ pub struct ConsumeArgs {
     /// Output format: json, raw or a template [default: {value}, or json with --output json]
     #[arg(short = 'f', long, value_name = "FORMAT")]
     pub format: Option<String>,
+
+    /// Do not decode keys and values that name a schema in the registry
+    #[arg(long)]
+    pub raw: bool,
 
     /// Text that a template prints for a null key or value [default: empty]
     #[arg(

@@ -2,10 +2,13 @@
 
 use std::io::{self, Write};
 
-use quorate_client::{ConsumerRecords, QueueRecord};
+use quorate_client::ConsumerRecords;
 use quorate_record::Record;
 use quorate_record::record_as_json;
-use quorate_types::{InvalidValue, Offset};
+use quorate_types::{InvalidValue, Offset, RecordPart};
+
+use crate::commands::consume::decoder::{Decoded, Decoder};
+use crate::failure::Failure;
 
 /// The format in which records are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,12 +47,13 @@ pub(crate) enum Field {
 }
 
 /// A record, and where it came from.
-struct PrintedRecord<'a> {
-    topic: &'a str,
-    partition: u32,
-    record: &'a Record,
+pub(super) struct PrintedRecord<'a> {
+    pub(super) topic: &'a str,
+    pub(super) partition: u32,
+    pub(super) record: &'a Record,
+    pub(super) decoded: &'a Decoded,
     /// Only the records of a queue have one.
-    delivery_count: Option<u32>,
+    pub(super) delivery_count: Option<u32>,
 }
 
 impl Format {
@@ -166,60 +170,49 @@ impl Format {
         ))
     }
 
-    /// Prints at most `remaining` records with offsets below `until`, and subtracts them from `remaining`. Returns the
-    /// number of records printed.
-    pub(crate) fn write_all(
+    /// Prints at most `remaining` matching records with offsets below `until`, and subtracts them from `remaining`.
+    /// Returns the number of records printed.
+    pub(super) async fn write_all(
         &self,
         out: &mut impl Write,
+        decoder: &mut Decoder,
         consumed: &ConsumerRecords,
         until: Option<Offset>,
         remaining: &mut u64,
-    ) -> io::Result<usize> {
+    ) -> Result<usize, Failure> {
         let mut count = 0;
         for record in &consumed.records {
             if *remaining == 0 || until.is_some_and(|end| record.offset >= end) {
                 break;
             }
+            let decoded = decoder
+                .select(&consumed.topic, consumed.partition, record)
+                .await?;
+            let Some(decoded) = decoded else { continue };
+
             let printed = PrintedRecord {
                 topic: &consumed.topic,
                 partition: consumed.partition.get(),
                 record,
+                decoded: &decoded,
                 delivery_count: None,
             };
-            self.write(out, &printed)?;
+            self.write(out, &printed).map_err(Failure::stdout)?;
             *remaining -= 1;
             count += 1;
         }
         Ok(count)
     }
 
-    /// Prints a record of a queue.
-    pub(crate) fn write_delivery(
+    pub(super) fn write(
         &self,
         out: &mut impl Write,
-        delivery: &QueueRecord,
+        printed: &PrintedRecord<'_>,
     ) -> io::Result<()> {
-        let printed = PrintedRecord {
-            topic: &delivery.topic,
-            partition: delivery.partition.get(),
-            record: &delivery.record,
-            delivery_count: Some(delivery.delivery_count),
-        };
-        self.write(out, &printed)
-    }
-
-    fn write(&self, out: &mut impl Write, printed: &PrintedRecord<'_>) -> io::Result<()> {
         let record = printed.record;
         match self {
             Self::Raw => out.write_all(record.value.as_deref().unwrap_or_default()),
-            Self::Json => {
-                let mut object = record_as_json(printed.topic, printed.partition, record);
-                if let Some(count) = printed.delivery_count {
-                    object["delivery_count"] = count.into();
-                }
-                serde_json::to_writer(&mut *out, &object)?;
-                out.write_all(b"\n")
-            }
+            Self::Json => write_json(out, printed),
             Self::Template { parts, null } => {
                 for part in parts {
                     match part {
@@ -233,6 +226,32 @@ impl Format {
             }
         }
     }
+}
+
+/// Prints a record's bytes, from which `quorate produce` makes an exact copy, followed by what was decoded.
+fn write_json(out: &mut impl Write, printed: &PrintedRecord<'_>) -> io::Result<()> {
+    let mut object = record_as_json(printed.topic, printed.partition, printed.record);
+    if let Some(count) = printed.delivery_count {
+        object["delivery_count"] = count.into();
+    }
+
+    // Append the decoded text as it is, because parsing it would reorder its fields and round its numbers.
+    let mut text = serde_json::to_vec(&object)?;
+    text.pop();
+    out.write_all(&text)?;
+    for part in [RecordPart::Key, RecordPart::Value] {
+        let Some(decoded) = printed.decoded.part(part) else {
+            continue;
+        };
+        let name = part.name();
+        write!(out, r#","{name}_json":{}"#, decoded.json)?;
+        write!(out, r#","{name}_schema_id":{}"#, decoded.id)?;
+        if let Some(message) = &decoded.message {
+            write!(out, r#","{name}_message":"#)?;
+            serde_json::to_writer(&mut *out, message)?;
+        }
+    }
+    out.write_all(b"}\n")
 }
 
 /// Returns the template field that corresponds to `%letter` in kcat or rpk.
@@ -276,6 +295,12 @@ fn write_field(
     printed: &PrintedRecord<'_>,
 ) -> io::Result<()> {
     let record = printed.record;
+    let text = |part| {
+        printed
+            .decoded
+            .readable(record, part)
+            .unwrap_or(null.as_bytes())
+    };
     match field {
         Field::Topic => out.write_all(printed.topic.as_bytes()),
         Field::Partition => write!(out, "{}", printed.partition),
@@ -283,8 +308,8 @@ fn write_field(
         Field::Offset => write!(out, "{}", record.offset),
         Field::Timestamp => out.write_all(record.timestamp.to_rfc3339().as_bytes()),
         Field::TimestampMs => write!(out, "{}", record.timestamp.millis()),
-        Field::Key => out.write_all(record.key.as_deref().unwrap_or(null.as_bytes())),
-        Field::Value => out.write_all(record.value.as_deref().unwrap_or(null.as_bytes())),
+        Field::Key => out.write_all(text(RecordPart::Key)),
+        Field::Value => out.write_all(text(RecordPart::Value)),
         Field::Headers => {
             for (index, header) in record.headers.iter().enumerate() {
                 if index > 0 {
@@ -321,6 +346,7 @@ mod tests {
             topic: "t",
             partition: 2,
             record: &record,
+            decoded: &Decoded::default(),
             delivery_count: None,
         };
         let mut out = Vec::new();

@@ -19,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::client::client_failure;
 use crate::commands::consume::args::ConsumeArgs;
+use crate::commands::consume::decoder::Decoder;
 use crate::commands::consume::format::Format;
 use crate::commands::reading::{find_offset, report_move, skip_corrupt_records};
 use crate::failure::{Failure, Outcome};
@@ -40,6 +41,8 @@ struct Progress {
     ends: Option<BTreeMap<TopicPartition, Offset>>,
     /// Whether the member has received its assignment.
     assigned: bool,
+    /// The start of the records that are being decoded, which may wait for the registry.
+    decoding: Option<(TopicPartition, Offset)>,
     /// The write to stdout that is in progress.
     writing: Option<OutputWrite>,
 }
@@ -119,6 +122,7 @@ pub(crate) async fn run(
     args: &ConsumeArgs,
     group: &str,
     format: &Format,
+    decoder: &mut Decoder,
 ) -> Outcome {
     if !args.partition.is_empty() {
         let what = format!("cannot read as a member of group {group}");
@@ -137,6 +141,7 @@ pub(crate) async fn run(
         remaining_records: args.max.unwrap_or(u64::MAX),
         ends: args.exit_at_end.then(BTreeMap::new),
         assigned: false,
+        decoding: None,
         writing: None,
     };
     if progress.is_over() {
@@ -146,13 +151,16 @@ pub(crate) async fn run(
     let mut member = join(client, args, group)?;
     let mut stop = Stop::new()?;
     let outcome = tokio::select! {
-        outcome = read(client, args, format, &mut member, &mut progress) => outcome,
+        outcome = read(client, args, format, decoder, &mut member, &mut progress) => outcome,
         () = stop.wait() => Ok(()),
         () = output::stdout_closed() => Ok(()),
     };
 
     // Stdout may be blocked, so wait only briefly for the last write. Rewinding fails if the member has lost the
     // partition, but then its offset is not committed either.
+    if let Some((partition, first)) = &progress.decoding {
+        let _ = member.seek(partition, *first);
+    }
     if let Some(mut writing) = progress.writing.take() {
         let result = timeout(SHUTDOWN_NOTICE_DELAY, &mut writing.task).await;
         let is_written = matches!(result, Ok(Ok(Ok(()))));
@@ -203,6 +211,7 @@ async fn read(
     client: &Client,
     args: &ConsumeArgs,
     format: &Format,
+    decoder: &mut Decoder,
     member: &mut GroupConsumer,
     progress: &mut Progress,
 ) -> Outcome {
@@ -225,7 +234,9 @@ async fn read(
         };
 
         match event {
-            Ok(GroupEvent::Records(batch)) => write(format, member, &batch, progress).await?,
+            Ok(GroupEvent::Records(batch)) => {
+                write(format, decoder, member, &batch, progress).await?
+            }
             Ok(GroupEvent::Assigned(positions)) => {
                 record_end_offsets(client, member, progress, positions).await?
             }
@@ -325,6 +336,7 @@ async fn record_end_offsets(
 
 async fn write(
     format: &Format,
+    decoder: &mut Decoder,
     member: &mut GroupConsumer,
     batch: &ConsumerRecords,
     progress: &mut Progress,
@@ -332,9 +344,15 @@ async fn write(
     let partition = TopicPartition::new(batch.topic.clone(), batch.partition);
     let ends = progress.ends.as_ref();
     let until = ends.and_then(|ends| ends.get(&partition).copied());
+
+    let first = batch.records.first();
+    progress.decoding = first.map(|record| (partition.clone(), record.offset));
     let mut text = Vec::new();
-    let result = format.write_all(&mut text, batch, until, &mut progress.remaining_records);
-    let record_count = result.map_err(Failure::stdout)?;
+    let remaining = &mut progress.remaining_records;
+    let record_count = format
+        .write_all(&mut text, decoder, batch, until, remaining)
+        .await?;
+    progress.decoding = None;
 
     progress.writing = OutputWrite::begin(partition.clone(), batch, record_count, text);
     let mut outcome = Ok(());

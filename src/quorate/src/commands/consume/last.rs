@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_client::{
-    Client, ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset,
-};
+use quorate_client::{Client, ConsumerOptions, Record, TopicPartition, TopicPartitionOffset};
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
 use quorate_types::{Offset, Timestamp};
 
 use crate::client::client_failure;
 use crate::commands::consume::args::ConsumeArgs;
-use crate::commands::consume::format::Format;
+use crate::commands::consume::decoder::{Decoded, Decoder};
+use crate::commands::consume::format::{Format, PrintedRecord};
 use crate::commands::reading::{find_offset, skip_corrupt_records};
 use crate::failure::{Failure, Outcome};
 
@@ -33,8 +32,8 @@ struct UnreadRange {
 /// A matching record that may be among the newest ones.
 struct Candidate {
     sort_key: (Timestamp, TopicPartition, Offset),
-    /// The record as a batch of one, which is what [`Format`] prints.
-    batch: ConsumerRecords,
+    record: Record,
+    decoded: Decoded,
 }
 
 /// Looks up the partition's start and end offsets.
@@ -60,6 +59,7 @@ async fn range(
 async fn read_back(
     client: &Client,
     args: &ConsumeArgs,
+    decoder: &mut Decoder,
     window: u64,
     unread: &mut BTreeMap<TopicPartition, UnreadRange>,
     candidates: &mut Vec<Candidate>,
@@ -110,13 +110,15 @@ async fn read_back(
             if let Some(range) = unread.get_mut(&partition) {
                 range.oldest_read.get_or_insert(record.timestamp);
             }
-            if record.offset < end && args.filter.matches(partition.partition, &record) {
+            if record.offset < end
+                && let Some(decoded) = decoder
+                    .select(&partition.topic, partition.partition, &record)
+                    .await?
+            {
                 candidates.push(Candidate {
                     sort_key: (record.timestamp, partition.clone(), record.offset),
-                    batch: ConsumerRecords {
-                        records: vec![record],
-                        ..batch.clone()
-                    },
+                    record,
+                    decoded,
                 });
             }
         }
@@ -134,6 +136,7 @@ pub(crate) async fn print(
     client: &Client,
     args: &ConsumeArgs,
     format: &Format,
+    decoder: &mut Decoder,
     partitions: Vec<TopicPartition>,
     count: usize,
 ) -> Outcome {
@@ -147,7 +150,7 @@ pub(crate) async fn print(
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut window = count as u64;
     loop {
-        read_back(client, args, window, &mut unread, &mut candidates).await?;
+        read_back(client, args, decoder, window, &mut unread, &mut candidates).await?;
         candidates.sort_by(|a, b| a.sort_key.cmp(&b.sort_key));
         candidates.drain(..candidates.len().saturating_sub(count));
 
@@ -169,11 +172,16 @@ pub(crate) async fn print(
     }
 
     let mut out = BufWriter::new(io::stdout());
-    let mut remaining = u64::MAX;
     for candidate in &candidates {
-        format
-            .write_all(&mut out, &candidate.batch, None, &mut remaining)
-            .map_err(Failure::stdout)?;
+        let (_, partition, _) = &candidate.sort_key;
+        let printed = PrintedRecord {
+            topic: &partition.topic,
+            partition: partition.partition.get(),
+            record: &candidate.record,
+            decoded: &candidate.decoded,
+            delivery_count: None,
+        };
+        format.write(&mut out, &printed).map_err(Failure::stdout)?;
     }
     out.flush().map_err(Failure::stdout)
 }

@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::client_failure;
 use crate::commands::consume::args::{ConsumeArgs, IsolationArg};
-use crate::commands::consume::format::Format;
+use crate::commands::consume::decoder::Decoder;
+use crate::commands::consume::format::{Format, PrintedRecord};
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, counted};
 use crate::parse::Start;
@@ -40,6 +41,7 @@ pub(crate) async fn run(
     args: &ConsumeArgs,
     queue: &str,
     format: &Format,
+    decoder: &mut Decoder,
 ) -> Outcome {
     let start = check_args(args, queue)?;
 
@@ -59,6 +61,7 @@ pub(crate) async fn run(
         args,
         queue,
         format,
+        decoder,
         start,
         partitions,
         stopping: &stopping,
@@ -125,6 +128,7 @@ struct QueuePrinter<'a> {
     args: &'a ConsumeArgs,
     queue: &'a str,
     format: &'a Format,
+    decoder: &'a mut Decoder,
     start: Option<QueueStart>,
     /// The number of partitions of all topics.
     partitions: usize,
@@ -217,13 +221,23 @@ impl QueuePrinter<'_> {
     /// Prints records, and returns those that have arrived meanwhile. The write runs on a separate thread, so that the worker
     /// can renew its locks and leave its queue even if stdout is blocked.
     async fn print(
-        &self,
+        &mut self,
         worker: &mut Worker,
         records: &[QueueRecord],
     ) -> Result<Vec<QueueRecord>, Failure> {
         let mut text = Vec::new();
-        for record in records {
-            let result = self.format.write_delivery(&mut text, record);
+        for delivery in records {
+            let decoded =
+                self.decoder
+                    .select(&delivery.topic, delivery.partition, &delivery.record);
+            let printed = PrintedRecord {
+                topic: &delivery.topic,
+                partition: delivery.partition.get(),
+                record: &delivery.record,
+                decoded: &decoded.await?.expect("a queue has no filter"),
+                delivery_count: Some(delivery.delivery_count),
+            };
+            let result = self.format.write(&mut text, &printed);
             result.map_err(Failure::stdout)?;
         }
 

@@ -31,7 +31,8 @@ pub enum LinkCommand {
     /// Start copying topics and consumer offsets from a source cluster into read-only mirrors
     #[command(after_help = "Examples:\n  \
         quorate link create old --source kafka1:9092\n  \
-        quorate link create old --source kafka1:9092 --topics 'orders.*' --max-rate 50MiB\n\n\
+        quorate link create old --source kafka1:9092 --topics 'orders.*' --max-rate 50MiB\n  \
+        quorate link create old --source kafka1:9092 --registry http://registry:8081\n\n\
         The source can be Apache Kafka or another Quorate cluster. Every record keeps its offset. \
         Topics that match the patterns later are copied too.\n\n\
         If the source requires TLS or a login, every node needs a credentials directory with the \
@@ -134,6 +135,10 @@ pub struct Selection {
     /// be repeated [default: all]
     #[arg(long, value_name = "PATTERN")]
     pub groups: Vec<String>,
+    /// Import the schemas of the source's registry with their IDs, until all topics are promoted;
+    /// `none` stops that
+    #[arg(long, value_name = "URL")]
+    pub registry: Option<String>,
 }
 
 /// The flags that `link create` and `link alter` share.
@@ -177,7 +182,7 @@ fn rate_limit(text: &str) -> Result<RateLimit, InvalidValue> {
     if the patterns no longer match them.")]
 #[command(override_usage = "quorate link alter [OPTIONS] <NAME>")]
 #[command(group = ArgGroup::new("change").required(true).multiple(true).args([
-    "source", "topics", "exclude", "groups", "replication_factor", "config", "max_rate", "unset", "source_cluster_id",
+    "source", "topics", "exclude", "groups", "registry", "replication_factor", "config", "max_rate", "unset", "source_cluster_id",
 ]))]
 pub struct AlterLinkArgs {
     #[command(flatten)]
@@ -285,6 +290,10 @@ pub struct ReverseArgs {
     /// name]
     #[arg(id = "new_name", long = "name", value_parser = LinkName::new, value_name = "NEW")]
     pub new_name: Option<LinkName>,
+    /// URL of this cluster's client port, from which the opposite link imports the schemas;
+    /// without it, no schemas are copied in the new direction
+    #[arg(long, value_name = "URL")]
+    pub registry: Option<String>,
     #[command(flatten)]
     pub timeout: Timeout,
     /// Skip the confirmation prompt, which appears only in a terminal

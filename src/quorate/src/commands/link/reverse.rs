@@ -8,9 +8,9 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, Detail};
+use quorate_client::{Client, ClientError, Detail, RegistryClient};
 use quorate_proto::v1;
-use quorate_types::{Endpoint, ErrorCode};
+use quorate_types::{Endpoint, ErrorCode, RegistryMode};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -24,6 +24,7 @@ use crate::commands::link::shared::{
     print_paragraphs, section, skipped_topics,
 };
 use crate::commands::link::to_json;
+use crate::commands::schema::import::set_mode;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::named_clusters;
@@ -169,6 +170,8 @@ impl Reversal<'_> {
             output::notice(warning);
         }
 
+        self.warn_of_uncopied_schemas(clusters);
+
         let source = &self.args.source_cluster;
         let question = format!(
             "Reverse link {name}? Its topics become read-only in {source}, and writable here."
@@ -251,8 +254,7 @@ impl Reversal<'_> {
                 "the mirrors have caught up".to_owned()
             }
             Step::CreateLink(settings) => {
-                let result = self.source.create_link(&name, settings).await;
-                result.map_err(self.failure(&format!("create link {name} at the source")))?;
+                self.create_link(settings.clone()).await?;
                 format!("created link {name} at the source")
             }
             Step::Close(topics) => {
@@ -299,6 +301,47 @@ impl Reversal<'_> {
         // A closed stdout must not end the command halfway.
         output::notice(message);
         Ok(())
+    }
+
+    /// Creates the new link. The source's registry has the IDs that this cluster has copied, so its import must be forced. That
+    /// also stops registrations there before the promotion copies the last schemas (LK-18).
+    async fn create_link(&self, mut settings: v1::LinkSettings) -> Result<(), StepFailure> {
+        let name = &self.progress.new_link;
+        settings.registry.clone_from(&self.args.registry);
+
+        if settings.registry.is_some() {
+            let registry = RegistryClient::for_cluster(&self.source);
+            let result = set_mode(&registry, RegistryMode::Import, true).await;
+            result.map_err(|failure| StepFailure {
+                failure,
+                is_transient: false,
+            })?;
+        }
+        let result = self.source.create_link(name, &settings).await;
+        result.map_err(self.failure(&format!("create link {name} at the source")))
+    }
+
+    /// Warns if this cluster's schemas will not reach the source.
+    fn warn_of_uncopied_schemas(&self, clusters: &Clusters) {
+        let has_registry = |link: &v1::LinkDescription| {
+            link.settings
+                .as_ref()
+                .is_some_and(|settings| settings.registry.is_some())
+        };
+        let old_link = find_link(&clusters.standby, &self.progress.old_link);
+        let new_link = find_link(&clusters.source, &self.progress.new_link);
+        let has_flag = self.args.registry.is_some();
+
+        if (has_flag || old_link.is_some_and(has_registry))
+            && !new_link.map_or(has_flag, has_registry)
+        {
+            output::notice(format!(
+                "warning: no schemas will be copied in the new direction. To change that, run `quorate schema import URL --force \
+                 {flags}` and `quorate link alter {} --registry URL {flags}` afterward, with this cluster's URL.",
+                self.progress.new_link,
+                flags = self.source_flags,
+            ));
+        }
     }
 
     async fn catch_up(&mut self) -> Result<(), StepFailure> {
@@ -405,6 +448,11 @@ impl Reversal<'_> {
 
         let link = &self.progress.new_link;
         let flags = &self.source_flags;
+        if self.args.registry.is_some() {
+            output::notice(format!(
+                "warning: the source's registry may be in the mode IMPORT. If you give up, run `quorate schema import --finish {flags}`."
+            ));
+        }
         let topics = plan::unwritable_topics(&clusters, &self.progress);
         if !topics.is_empty() {
             // Without the names, the command would also open the topics that this cluster already writes.

@@ -55,6 +55,9 @@ pub(super) fn select(settings: &mut v1::LinkSettings, selection: Selection) {
     replace(&mut settings.topics, selection.topics);
     replace(&mut settings.exclude, selection.exclude);
     replace(&mut settings.groups, selection.groups);
+    if let Some(url) = selection.registry {
+        settings.registry = (url != "none").then_some(url);
+    }
 }
 
 fn apply(settings: &mut v1::LinkSettings, args: SettingsArgs) {
@@ -104,6 +107,7 @@ pub(super) fn summary(link: &v1::LinkDescription, more_rows: Vec<(&str, String)>
         ("groups", patterns(&settings.groups)),
         ("new mirrors", mirrors.join(", ")),
     ];
+    rows.extend(settings.registry.map(|url| ("registry", url)));
     rows.extend(settings.max_rate.map(|rate| {
         (
             "max rate",

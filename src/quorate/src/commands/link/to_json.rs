@@ -35,6 +35,7 @@ fn settings(settings: &v1::LinkSettings) -> Value {
         "replication_factor": settings.replication_factor,
         "topic_config": settings.topic_config,
         "max_rate": settings.max_rate,
+        "registry": settings.registry,
     })
 }
 

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use quorate_record::Compression;
 use quorate_types::{Acks, Offset, parse_duration};
 
-use crate::completion::topics;
+use crate::completion::{subjects, topics};
 use crate::parse::{delivery_timeout, header_pair, offset};
 
 /// `quorate produce`.
@@ -16,6 +16,7 @@ use crate::parse::{delivery_timeout, header_pair, offset};
 #[command(after_help = "Examples:\n  \
     echo hello | quorate produce demo\n  \
     quorate produce orders --file orders.csv --key-separator , --compression lz4\n  \
+    echo '{\"total\": 7}' | quorate produce orders --value-schema\n  \
     quorate produce pictures --whole-file cat.png\n  \
     echo reminder | quorate produce jobs --deliver-after 15m\n  \
     echo opened | quorate produce accounts --partition 0 --expect-offset 0\n\n\
@@ -25,7 +26,10 @@ use crate::parse::{delivery_timeout, header_pair, offset};
     key_base64 and value_base64. The fields topic, offset and delivery_count are ignored, so you \
     can pipe in the output of `consume`:\n  \
     quorate consume orders --from beginning --exit-at-end --format json |\n    \
-    quorate produce copy --input-format json")]
+    quorate produce copy --input-format json\n\n\
+    If a record has neither value nor value_base64, its value_json is encoded with the schema \
+    value_schema_id and, for Protobuf, as value_message. With --value-schema, value_json is \
+    always encoded, with that schema. The same applies to keys.")]
 pub struct ProduceArgs {
     /// Topic to write to; create it first with `quorate topic create`
     #[arg(add = topics())]
@@ -95,6 +99,28 @@ pub struct ProduceArgs {
         hide_possible_values = true
     )]
     pub input_format: InputFormat,
+
+    /// Read each value as JSON, and encode it with a schema from the registry. The default subject
+    /// is TOPIC-value and the default version the latest, so :2 means TOPIC-value:2
+    #[arg(long, value_name = "SUBJECT[:VERSION]", add = subjects())]
+    pub value_schema: Option<Option<String>>,
+
+    /// Like --value-schema, for keys; the default subject is TOPIC-key
+    #[arg(long, value_name = "SUBJECT[:VERSION]", add = subjects())]
+    pub key_schema: Option<Option<String>>,
+
+    /// The Protobuf message of the values [default: the first in the schema]
+    #[arg(
+        long,
+        alias = "value-message",
+        value_name = "NAME",
+        requires = "value_schema"
+    )]
+    pub message: Option<String>,
+
+    /// The Protobuf message of the keys [default: the first in the schema]
+    #[arg(long, value_name = "NAME", requires = "key_schema")]
+    pub key_message: Option<String>,
 
     /// Write a key or value that equals TEXT as null; a record with a null value is a tombstone
     #[arg(long, value_name = "TEXT")]

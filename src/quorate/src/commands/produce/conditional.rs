@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::client::client_failure;
 use crate::commands::produce::args::ProduceArgs;
+use crate::commands::produce::encoder::Encoder;
 use crate::commands::produce::input::{
     common_headers, record_name, set_delivery_time, too_large, write_failure,
 };
@@ -26,13 +27,14 @@ pub(super) async fn run(
     global: &Global,
     client: &Client,
     args: &ProduceArgs,
+    encoder: Encoder<'_>,
     topic: &TopicInfo,
     expected: Offset,
     mut stop: Stop,
 ) -> Outcome {
     let what = format!("nothing was written to {}", args.topic);
     let input = tokio::select! {
-        input = read_input(args, &what) => input?,
+        input = read_input(args, encoder, &what) => input?,
         () = stop.wait() => return Err(Failure::new(what, "interrupted")),
     };
     if input.is_empty() {
@@ -83,7 +85,11 @@ pub(super) async fn run(
     }
 }
 
-async fn read_input(args: &ProduceArgs, what: &str) -> Result<Vec<InputRecord>, Failure> {
+async fn read_input(
+    args: &ProduceArgs,
+    mut encoder: Encoder<'_>,
+    what: &str,
+) -> Result<Vec<InputRecord>, Failure> {
     let mut blocks = record_input::read(args)?;
     let headers = common_headers(args);
 
@@ -91,7 +97,7 @@ async fn read_input(args: &ProduceArgs, what: &str) -> Result<Vec<InputRecord>, 
     let mut bytes = 0;
     while let Some(block) = blocks.recv().await {
         for line in block.map_err(|error| Failure::new(what, error))? {
-            let mut record = record_input::decode(args, line).map_err(|error| {
+            let mut record = encoder.record(line).await.map_err(|error| {
                 let reason = match error {
                     InputError::TooLarge => too_large().to_string(),
                     InputError::Malformed(reason) => reason.to_string(),

@@ -469,6 +469,7 @@ fn opposite_settings(
         exclude: settings.exclude,
         groups: settings.groups,
         max_rate: settings.max_rate,
+        registry: None,
         ..v1::LinkSettings::default()
     }
 }
