@@ -68,6 +68,47 @@ pub struct Counts {
     pub remote: RemoteCounts,
     pub queue: QueueCounts,
     pub link: LinkCounts,
+    pub schemas: SchemaCounts,
+}
+
+/// The totals of runs with a schema registry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SchemaCounts {
+    /// Versions that registrations have added.
+    pub registrations: u64,
+    /// References of those versions.
+    pub references: u64,
+    /// Registrations that failed their compatibility check.
+    pub incompatible: u64,
+    /// Registrations that started over after a concurrent change.
+    pub conflicts: u64,
+    pub soft_deletions: u64,
+    pub permanent_deletions: u64,
+    pub imports: u64,
+    /// IDs and GUIDs that an import has given to another schema.
+    pub reused_keys: u64,
+    /// Acknowledged IDs and GUIDs that a recovery has lost.
+    pub lost_keys: u64,
+    /// Lookups whose answer was that the schema does not exist.
+    pub missing_schemas: u64,
+    /// Lookups that failed because the quorum did not confirm an absence.
+    pub unconfirmed_lookups: u64,
+}
+
+impl SchemaCounts {
+    fn add(&mut self, other: &Self) {
+        self.registrations += other.registrations;
+        self.references += other.references;
+        self.incompatible += other.incompatible;
+        self.conflicts += other.conflicts;
+        self.soft_deletions += other.soft_deletions;
+        self.permanent_deletions += other.permanent_deletions;
+        self.imports += other.imports;
+        self.reused_keys += other.reused_keys;
+        self.lost_keys += other.lost_keys;
+        self.missing_schemas += other.missing_schemas;
+        self.unconfirmed_lookups += other.unconfirmed_lookups;
+    }
 }
 
 /// The totals of runs with a link.
@@ -215,5 +256,6 @@ impl Counts {
         self.remote.add(&other.remote);
         self.queue.add(&other.queue);
         self.link.add(&other.link);
+        self.schemas.add(&other.schemas);
     }
 }

@@ -12,6 +12,7 @@ use quorate_types::{Incarnation, Lanes, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
 use super::links::task::LinkEvent;
+use super::queues::continuation::Continuation;
 use super::queues::state::QueueEvent;
 use super::remote::task::RemoteEvent;
 use super::transactions::TransactionEvent;
@@ -214,6 +215,13 @@ pub(super) enum SimEvent {
     Remote(Box<RemoteEvent>),
     Queue(QueueEvent),
     Link(LinkEvent),
+    SchemaTurn,
+    /// A node takes the next step of a request to the schema registry.
+    SchemaRequest {
+        node: NodeId,
+        process_id: u64,
+        work: Continuation<()>,
+    },
 }
 
 /// One replica loop of a node's process.

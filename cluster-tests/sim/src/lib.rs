@@ -9,7 +9,7 @@
 //! Second processes start with the IDs of nodes. The quorum is destroyed, and recovered from an earlier image.
 //! The uploads, deletions and reads of remote logs run against an object store that loses and delays requests.
 //! Each node's queue dispatcher serves simulated workers from these logs. Each node's fetcher and the coordinator of a link
-//! copy from a model of a Kafka cluster.
+//! copy from a model of a Kafka cluster. Clients change and read the schema registry.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
@@ -30,6 +30,7 @@ mod queues;
 mod recovery;
 mod remote;
 mod run;
+mod schemas;
 mod seeds;
 mod startup;
 mod storage;
@@ -38,18 +39,19 @@ mod transactions;
 mod workload;
 mod world;
 
-pub use counts::{Counts, LinkCounts, QueueCounts, RemoteCounts};
+pub use counts::{Counts, LinkCounts, QueueCounts, RemoteCounts, SchemaCounts};
 pub use environment::disk::SimDisk;
 pub use seeds::{
     Failure, Run, SeedKind, Totals, first_failure, journal_seeds, link_seeds,
     link_seeds_with_forced_promotions, queue_seeds, queue_seeds_with_crashes,
-    queue_seeds_with_remote_logs, run, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_conditional_appends, seeds_with_duplicates,
-    seeds_with_fixed_policies, seeds_with_flapping_streams, seeds_with_groups,
-    seeds_with_idle_partitions, seeds_with_kafka_consumers, seeds_with_late_removals,
-    seeds_with_moves, seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
-    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
-    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
-    seeds_with_transactions, with_wrong_clock,
+    queue_seeds_with_remote_logs, run, schema_seeds, seeds_with_compaction,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
+    seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
+    seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
+    seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
+    seeds_with_shutdowns, seeds_with_slow_classic_groups, seeds_with_transactions,
+    with_wrong_clock,
 };
 pub use trace::TraceMode;

@@ -1,7 +1,7 @@
 //! Recoveries (OPS-31): the quorum is destroyed together with the end of its log and with some nodes, and an operator
 //! continues the cluster from an earlier image. That image may be older than what the survivors know, like a backup.
 //!
-//! Only a separate range of seeds has recoveries, so this module changes no other run.
+//! Only separate ranges of seeds have recoveries, so this module changes no other run.
 
 mod numbers;
 pub(crate) mod state;
@@ -257,6 +257,9 @@ impl World {
         self.restore_topics(&image);
         if let Some(groups) = &mut self.groups {
             groups.offsets.on_recovery();
+        }
+        if let Some(oracle) = &mut self.schemas {
+            self.counts.schemas.lost_keys += oracle.on_recovery(image.schemas());
         }
 
         self.quorum.election = Election {

@@ -107,6 +107,9 @@ impl World {
             | SimEvent::ControllerTick {
                 node, process_id, ..
             }
+            | SimEvent::SchemaRequest {
+                node, process_id, ..
+            }
             | SimEvent::GiveFinalAnswer {
                 node, process_id, ..
             } => Some((*node, Some(*process_id))),
@@ -322,6 +325,14 @@ impl World {
             SimEvent::Link(event) => {
                 self.made_progress = false;
                 event.work.run(self, ());
+            }
+            SimEvent::SchemaTurn => {
+                self.made_progress = false;
+                self.schema_turn();
+            }
+            SimEvent::SchemaRequest { work, .. } => {
+                self.made_progress = false;
+                work.run(self, ());
             }
             SimEvent::Group(event) => {
                 self.made_progress = false;

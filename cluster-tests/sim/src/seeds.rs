@@ -19,6 +19,7 @@ use super::plan::{Fault, Plan};
 use super::queues::plan::{PoisonEffect, QUEUE_SEEDS, QueuePlan};
 use super::recovery::state::RECOVERY_SEEDS;
 use super::remote::state::{REMOTE_SEEDS, RemoteRun};
+use super::schemas::plan::SCHEMA_SEEDS;
 use super::storage::{STORAGE_SEEDS, StorageRun};
 use super::trace::{Line, Trace, TraceMode, excerpt, short_name};
 use super::transactions::has_transactions;
@@ -73,6 +74,7 @@ pub enum SeedKind {
     Journal,
     Queue,
     Link,
+    Schemas,
 }
 
 impl SeedKind {
@@ -86,6 +88,7 @@ impl SeedKind {
             Self::Journal => Some(STORAGE_SEEDS),
             Self::Queue => Some(QUEUE_SEEDS),
             Self::Link => Some(LINK_SEEDS),
+            Self::Schemas => Some(SCHEMA_SEEDS),
         }
     }
 
@@ -125,6 +128,7 @@ fn is_ordinary(seed: u64) -> bool {
         CONDITIONAL_SEEDS,
         REMOTE_SEEDS,
         LINK_SEEDS,
+        SCHEMA_SEEDS,
     ];
     !reserved_ranges.iter().any(|range| range.contains(&seed))
 }
@@ -292,6 +296,11 @@ pub fn link_seeds_with_forced_promotions() -> impl Iterator<Item = u64> {
         plan.topics[0].replication_factor == 3
             && run.is_some_and(|run| run.plan.operations.contains(&Operation::ForcePromotion))
     })
+}
+
+/// The seeds whose runs have a schema registry. No function for another kind of run returns them.
+pub fn schema_seeds() -> impl Iterator<Item = u64> {
+    SCHEMA_SEEDS
 }
 
 /// The seeds whose runs have a queue. No function for another kind of run returns them.
@@ -476,6 +485,7 @@ impl std::fmt::Display for Totals {
             remote,
             queue,
             link,
+            schemas,
         } = self.counts;
         write!(
             f,
@@ -529,6 +539,9 @@ impl std::fmt::Display for Totals {
         }
         if link.rounds > 0 {
             write!(f, "; in all seeds: {link:?}")?;
+        }
+        if schemas.registrations > 0 {
+            write!(f, "; in all seeds: {schemas:?}")?;
         }
         if remote.objects > 0 {
             write!(f, "; in all seeds: {remote:?}")?;

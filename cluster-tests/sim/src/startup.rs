@@ -74,6 +74,7 @@ impl World {
         self.start_transactions();
         self.start_queue();
         self.start_link();
+        self.schedule_schema_turn();
     }
 
     fn are_all_brokers_active(&self) -> bool {

@@ -20,6 +20,8 @@ use super::queues::plan::QUEUE_SEEDS;
 use super::queues::state::QueueRun;
 use super::recovery::state::Recoveries;
 use super::remote::state::{RemoteRun, has_remote_logs};
+use super::schemas::oracle::SchemaOracle;
+use super::schemas::plan::SCHEMA_SEEDS;
 use super::trace::{Trace, TraceMode, note};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;
@@ -73,6 +75,8 @@ pub(super) struct World {
     pub(super) queue: Option<Box<QueueRun>>,
     /// `None` in runs without a link.
     pub(super) link: Option<Box<LinkRun>>,
+    /// `None` in runs without a schema registry.
+    pub(super) schemas: Option<Box<SchemaOracle>>,
     /// `None` in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
     /// Whether the faults have ended, so that the cluster must converge.
@@ -108,9 +112,15 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
         let link = LinkRun::draw(seed, &mut plan);
-        // Runs with remote logs or a link have no groups, and change settings of their own.
+        let has_schemas = SCHEMA_SEEDS.contains(&seed);
+        if has_schemas {
+            plan.adapt_to_schemas(&mut rng);
+        }
+
+        // Runs with remote logs or a link have no groups, and change settings of their own. Runs with schemas have no topics.
+        let has_own_workload = link.is_some() || has_schemas;
         let has_remote_logs = has_remote_logs(seed);
-        let groups = if has_remote_logs || link.is_some() || QUEUE_SEEDS.contains(&seed) {
+        let groups = if has_remote_logs || has_own_workload || QUEUE_SEEDS.contains(&seed) {
             None
         } else {
             Groups::draw(seed)
@@ -119,11 +129,12 @@ impl World {
             plan.adapt_to_groups();
         }
 
-        let transactions = match link {
-            Some(_) => None,
-            None => Transactions::draw(seed, &mut plan),
+        let transactions = if has_own_workload {
+            None
+        } else {
+            Transactions::draw(seed, &mut plan)
         };
-        let setting_changes = if has_remote_logs || link.is_some() {
+        let setting_changes = if has_remote_logs || has_own_workload {
             None
         } else {
             SettingChanges::draw(seed, &mut plan)
@@ -176,6 +187,7 @@ impl World {
             remote,
             queue,
             link,
+            schemas: has_schemas.then(Box::default),
             wrong_clock,
             is_converging: false,
             actions_taken: 0,

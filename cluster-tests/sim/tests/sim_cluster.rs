@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use quorate_sim::{
-    SeedKind, Totals, TraceMode, first_failure, link_seeds, queue_seeds, run,
+    SeedKind, Totals, TraceMode, first_failure, link_seeds, queue_seeds, run, schema_seeds,
     seeds_with_remote_logs,
 };
 
@@ -118,6 +118,25 @@ fn link_seeds_hold() {
 }
 
 #[test]
+fn schema_seeds_hold() {
+    let totals = run_seeds(SeedKind::Schemas, 10_000_000_000..10_000_000_150);
+
+    let counts = totals.counts.schemas;
+    assert!(counts.registrations > totals.seeds * 5);
+    assert!(counts.references > totals.seeds);
+    assert!(counts.incompatible > totals.seeds);
+    assert!(counts.conflicts > totals.seeds);
+    assert!(counts.soft_deletions > totals.seeds);
+    assert!(counts.permanent_deletions > totals.seeds);
+    assert!(counts.imports > totals.seeds / 2);
+    assert!(counts.reused_keys > totals.seeds / 10);
+    assert!(counts.lost_keys > totals.seeds / 4);
+    assert!(counts.missing_schemas > totals.seeds);
+    assert!(counts.unconfirmed_lookups > totals.seeds);
+    assert!(totals.counts.recoveries > totals.seeds / 4);
+}
+
+#[test]
 fn clusters_use_the_journal_and_read_from_followers() {
     let totals = first_failure(None, 0..20).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(totals.counts.journal_checkpoints > 0, "{totals}");
@@ -130,6 +149,7 @@ fn the_same_seed_is_the_same_run() {
         .chain(seeds_with_remote_logs().take(2))
         .chain(queue_seeds().take(2))
         .chain(link_seeds().take(2))
+        .chain(schema_seeds().take(3))
     {
         let (first, second) = (
             run(None, seed, TraceMode::Full),

@@ -7,7 +7,7 @@ compile_error!("injected bugs exist only with debug assertions: run sim_mutants 
 
 use quorate_sim::{
     TraceMode, first_failure, journal_seeds, link_seeds, link_seeds_with_forced_promotions,
-    queue_seeds, queue_seeds_with_crashes, queue_seeds_with_remote_logs, run,
+    queue_seeds, queue_seeds_with_crashes, queue_seeds_with_remote_logs, run, schema_seeds,
     seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
     seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
@@ -28,6 +28,8 @@ const MAX_RECOVERY_SEEDS: usize = 1_000;
 const MAX_CONDITIONAL_SEEDS: usize = 100;
 /// The limit for bugs in remote logs.
 const MAX_REMOTE_SEEDS: usize = 1_000;
+/// The limit for bugs in the schema registry.
+const MAX_SCHEMA_SEEDS: usize = 100;
 
 /// Runs seeds until one finds the bug, and prints it.
 fn assert_is_found(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
@@ -154,6 +156,12 @@ mutants! {
     link_seeds_with_forced_promotions() => {
         a_link_that_appends_after_the_promotion: CopyAfterPromotion,
         a_link_whose_handover_waits_only_for_the_high_watermark: HandoverAtHighWatermark,
+    }
+    schema_seeds().take(MAX_SCHEMA_SEEDS) => {
+        a_schema_whose_subject_has_changed_since_its_check: AnySchemaRevision,
+        a_schema_that_gets_the_id_of_a_deleted_one: ReuseSchemaId,
+        a_schema_that_gets_an_id_from_before_a_recovery: KeepSchemaIds,
+        a_schema_that_a_stale_image_calls_unknown: UnconfirmedUnknownSchema,
     }
     journal_seeds() => {
         a_journal_entry_for_a_name_that_is_not_durable: JournalNewName,

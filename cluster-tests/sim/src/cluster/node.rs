@@ -182,7 +182,7 @@ pub(crate) enum ProposalPurpose {
     Groups(GroupProposal),
     /// A change of a remote log, with the call that waits for it.
     RemoteLog(TaskCallId),
-    /// A proposal for a queue or a link, with the work that waits for its outcome or its timeout.
+    /// A proposal for a queue, a link or a schema, with the work that waits for its outcome or its timeout.
     Continue(Continuation<Option<Outcome>>),
 }
 

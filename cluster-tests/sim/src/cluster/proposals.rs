@@ -283,6 +283,7 @@ impl World {
         }
         self.check_queue_entry(entry);
         self.check_link_entry(entry);
+        self.check_schema_entry(entry);
         self.check_transactions_of_entry(entry.after);
     }
 

@@ -74,6 +74,7 @@ impl World {
                 .map(|(key, value)| (key.to_owned(), value))
                 .collect(),
             max_rate: rng.random_bool(0.1).then_some(500),
+            registry: None,
         }
     }
 

@@ -8,6 +8,7 @@ use quorate_types::TopicPartition;
 use crate::checks::monitor::PartitionMonitor;
 use crate::plan::{PermanentFault, Plan, SimTopic};
 use crate::recovery::numbers::IssuedNumbers;
+use crate::schemas::plan::has_schema_recoveries;
 
 /// The seeds whose runs have recoveries.
 pub(crate) const RECOVERY_SEEDS: Range<u64> = 1_000_000_000..2_000_000_000;
@@ -28,7 +29,7 @@ pub(crate) struct Recoveries {
 impl Recoveries {
     /// Returns `None` unless the seed's run has recoveries. Adapts the plan to them.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        if !RECOVERY_SEEDS.contains(&seed) {
+        if !RECOVERY_SEEDS.contains(&seed) && !has_schema_recoveries(seed) {
             return None;
         }
 
