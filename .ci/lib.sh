@@ -182,6 +182,17 @@ download_jars() {
     fi
 }
 
+# download_artifact copy|unpack DIRECTORY COORDINATES: downloads one Maven artifact without its dependencies.
+download_artifact() {
+    if [ "$3" != "$(cat "$2/installed.txt" 2>/dev/null)" ]; then
+        rm -rf "$2"
+        mkdir -p "$2"
+        # Maven records what it has unpacked below its working directory.
+        (cd "$2" && mvn --quiet --batch-mode "dependency:$1" "-Dartifact=$3" "-DoutputDirectory=$2")
+        echo "$3" >"$2/installed.txt"
+    fi
+}
+
 # start_docker LOG: starts a Docker engine unless one is running. The caller must run stop_docker when it exits.
 start_docker() {
     if docker info >/dev/null 2>&1; then
@@ -339,6 +350,7 @@ prepare_python_clients() {
 prepare_all_kafka_clients() {
     prepare_kafka_clients
     prepare_link_sources
+    prepare_registry_client
     prepare_franz_go
     prepare_kafkajs
     prepare_python_clients
@@ -381,6 +393,17 @@ download_link_sources() {
     fi
 }
 
+# Confluent's Java client for the schema registry, in target/kafka-java/registry. Maven Central has it only as part of Flink.
+prepare_registry_client() {
+    with_lock kafka-java download_artifact copy "$target/kafka-java/registry" \
+        org.apache.flink:flink-sql-avro-confluent-registry:2.1.0
+}
+
+# Apicurio Registry in target/apicurio, as a source for `quorate schema import`.
+prepare_apicurio() {
+    with_lock apicurio download_artifact unpack "$target/apicurio" io.apicurio:apicurio-registry-app:2.3.1.Final:tar.gz:all
+}
+
 # The franz-go client as target/franz-go-member, and the worker of a queue with two versions of franz-go.
 prepare_franz_go() {
     require_go
@@ -390,7 +413,7 @@ prepare_franz_go() {
     "${worker[@]}" -modfile old.mod -o "$target/old-franz-go-worker" .
 }
 
-# KafkaJS in target/kafkajs.
+# KafkaJS and its client for the schema registry in target/kafkajs.
 prepare_kafkajs() {
     require_node
     with_lock kafkajs install_kafkajs
@@ -446,6 +469,14 @@ test_testcontainers() {
         TESTCONTAINERS_RYUK_DISABLED=true TESTCONTAINERS_CHECKS_DISABLE=true \
         TESTCONTAINERS_HOST_OVERRIDE=localhost TESTCONTAINERS_CONNECTION_MODE=docker_host \
         run_pytest testcontainers-python cluster-tests/containers --noconftest --capture no
+}
+
+# For .ci/schemas: fastavro and protoc in target/schemas-python, and Java's Avro in target/schemas-java.
+prepare_schemas() {
+    local source=cluster-tests/schemas
+    require_java
+    with_lock schemas create_virtual_environment "$target/schemas-python" "$source/requirements.txt"
+    with_lock schemas download_jars "$target/schemas-java" "$source/pom.xml"
 }
 
 # For .ci/console.

@@ -10,8 +10,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_tests::fuzzed::{
-    CODECS, DECODERS, TARGETS, batches, kafka, logins, message_sets, messages, metadata, mirror,
-    recovery, responses, seeds,
+    CODECS, DECODERS, TARGETS, avro_record, avro_schema, batches, json_record, json_schema, kafka,
+    logins, message_sets, messages, metadata, mirror, protobuf_record, protobuf_schema, recovery,
+    responses, seeds,
 };
 use cluster_tests::hostile::batch;
 use cluster_tests::{by_tier, seed};
@@ -128,6 +129,20 @@ fn no_records_of_a_source_break_a_mirror() {
 #[test]
 fn no_response_of_a_source_breaks_a_link() {
     changed("responses", 100_000, responses);
+}
+
+#[test]
+fn no_text_breaks_a_schema_parser() {
+    changed("avro_schema", 2_000, avro_schema);
+    changed("json_schema", 2_000, json_schema);
+    changed("protobuf_schema", 500, protobuf_schema);
+}
+
+#[test]
+fn no_record_breaks_a_decoder_or_a_validator() {
+    changed("avro_record", 5_000, avro_record);
+    changed("json_record", 5_000, json_record);
+    changed("protobuf_record", 5_000, protobuf_record);
 }
 
 fn corpus(target: &str) -> PathBuf {

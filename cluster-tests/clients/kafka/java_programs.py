@@ -10,9 +10,9 @@ from harness import run
 HERE = Path(__file__).parent
 
 
-def java_program(main, heap="128m", needs_tools=False):
-    """The command of a program. Unless it `needs_tools`, it gets only Kafka's client library, and so starts faster."""
-    patterns = ["*.jar"] if needs_tools else ["kafka-clients-*.jar", "slf4j-*.jar"]
+def java_program(main, heap="128m", needs_tools=False, client="kafka-clients-*.jar"):
+    """The command of a program. Unless it `needs_tools`, it gets only the `client` library, and so starts faster."""
+    patterns = ["*.jar"] if needs_tools else [client, "slf4j-*.jar"]
     libraries = ":".join(str(jar) for pattern in patterns for jar in Path(JARS).glob(pattern))
     options = [f"-Xmx{heap}", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
     return ["java", *options, "-cp", f"{_compile(main, libraries).name}:{libraries}", main]

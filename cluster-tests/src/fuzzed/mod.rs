@@ -18,6 +18,7 @@ mod mirror;
 mod reader;
 mod recovery;
 mod responses;
+mod schemas;
 mod seeds;
 
 pub use batches::batches;
@@ -29,13 +30,16 @@ pub use metadata::metadata;
 pub use mirror::mirror;
 pub use recovery::recovery;
 pub use responses::responses;
+pub use schemas::{
+    avro_record, avro_schema, json_record, json_schema, protobuf_record, protobuf_schema,
+};
 pub use seeds::{CODECS, seeds};
 
 /// A target with its name.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Every target. Its corpus and its program in `fuzz/` have the same name.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 15] = [
     ("batch", batches),
     ("kafka", kafka),
     ("logins", logins),
@@ -45,4 +49,10 @@ pub const TARGETS: [Target; 9] = [
     ("mirror", mirror),
     ("recovery", recovery),
     ("responses", responses),
+    ("avro_record", avro_record),
+    ("avro_schema", avro_schema),
+    ("json_record", json_record),
+    ("json_schema", json_schema),
+    ("protobuf_record", protobuf_record),
+    ("protobuf_schema", protobuf_schema),
 ];

@@ -87,7 +87,7 @@ pub fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
         "mirror" => super::mirror::samples(&CODECS),
         "recovery" => of_recovery(),
         "responses" => super::responses::samples(),
-        _ => Vec::new(),
+        _ => super::schemas::samples(target),
     };
     seeds.into_iter().enumerate().map(named).collect()
 }

@@ -55,11 +55,14 @@ impl HttpRequest {
 
     /// Writes records to a topic.
     pub fn write(topic: &str, query: &str, media_type: &str, body: impl Into<Bytes>) -> Self {
-        let request = Self {
-            body: body.into(),
-            ..Self::new("POST", format!("/v1/topics/{topic}/records?{query}"))
-        };
-        request.header("content-type", media_type)
+        Self::new("POST", format!("/v1/topics/{topic}/records?{query}")).body(media_type, body)
+    }
+
+    /// Sets the body.
+    #[must_use]
+    pub fn body(mut self, media_type: &str, body: impl Into<Bytes>) -> Self {
+        self.body = body.into();
+        self.header("content-type", media_type)
     }
 
     /// Adds a header. `name` must be in lowercase.
@@ -218,7 +221,7 @@ impl HttpResponse {
     }
 
     #[track_caller]
-    fn json(&self, media_type: &str) -> Value {
+    pub(super) fn json(&self, media_type: &str) -> Value {
         let content_type = self.header("content-type").unwrap_or_default();
         assert!(content_type.starts_with(media_type), "{self:?}");
         serde_json::from_str(&self.body).expect("the body is JSON")

@@ -5,8 +5,10 @@
 
 mod client;
 mod events;
+mod registry;
 mod routes;
 
 pub use client::{HttpConnection, HttpRequest, HttpResponse, NDJSON};
 pub use events::{EventStream, ServerEvent};
+pub use registry::{avro_record, with_schema_id};
 pub use routes::{OPENAPI, assert_all_routes};

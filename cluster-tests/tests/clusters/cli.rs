@@ -7,4 +7,5 @@ mod fixture;
 mod group;
 mod log_tool;
 mod restore;
+mod schemas;
 mod terminal;

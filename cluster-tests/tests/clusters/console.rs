@@ -2,6 +2,7 @@
 
 mod browser;
 mod copies;
+mod schemas;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -246,7 +247,7 @@ fn write(client: &Client, topic: &str, interval: Duration) -> Writer {
     Writer::start(client, options)
 }
 
-const PAGES: [(&str, &str); 13] = [
+const PAGES: [(&str, &str); 14] = [
     ("overview", "/"),
     ("topics", "/topics"),
     ("topic", "/topics/demo?open=1"),
@@ -255,6 +256,7 @@ const PAGES: [(&str, &str); 13] = [
     ("produce", "/topics/demo/produce"),
     ("delete", "/topics/demo/delete"),
     ("groups", "/groups"),
+    ("registry", "/registry"),
     ("nodes", "/nodes"),
     ("node", "/nodes/2"),
     ("events", "/events"),
@@ -262,8 +264,8 @@ const PAGES: [(&str, &str); 13] = [
     ("find", "/find?q=demo"),
 ];
 
-/// Pages of the link, the group, the queue and the topic that the test creates.
-const MORE_PAGES: [(&str, &str); 8] = [
+/// Pages of the link, the group, the queue, the subject and the topic that the test creates.
+const MORE_PAGES: [(&str, &str); 10] = [
     ("link", "/links/old"),
     ("group", "/groups/readers"),
     ("group-settings", "/groups/readers/settings"),
@@ -271,6 +273,8 @@ const MORE_PAGES: [(&str, &str); 8] = [
     ("reset-form", "/groups/readers/reset?topic=demo"),
     ("reset", "/groups/readers/reset?topic=demo&to=latest"),
     ("records", "/topics/demo/records"),
+    ("subject", "/registry/subject?name=demo-value"),
+    ("diff", "/registry/diff?name=demo-value&from=1&to=2"),
     ("long-name", "/topics?q=long"),
 ];
 
@@ -305,6 +309,7 @@ async fn every_page_is_clean_in_light_in_dark_and_on_a_phone() {
     let writer = write(&client, TOPIC, Duration::from_millis(30));
     let mut browser = Browser::start().await;
     let node = &cluster.addresses[0];
+    schemas::register_orders(node, "demo-value").await;
     let look = |name, width, is_dark| Look {
         name,
         width,

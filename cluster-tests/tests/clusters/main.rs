@@ -27,6 +27,7 @@ mod no_quorum;
 mod operations;
 mod python;
 mod queues;
+mod registry;
 mod rights;
 mod store;
 mod unreadable_records;

@@ -9,6 +9,7 @@ mod identity;
 pub mod kafka;
 mod new_users;
 mod queues;
+mod registry;
 
 use std::collections::BTreeMap;
 use std::fs;

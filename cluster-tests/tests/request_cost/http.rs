@@ -19,6 +19,7 @@ const HEAD_BYTES: usize = 30_000;
 /// A body below this size fits the topic's `max.message.bytes`.
 const BATCH_BYTES: usize = 1_000_000;
 const MAX_BODY_BYTES: usize = 16_000_000;
+const MAX_REGISTRY_BODY_BYTES: usize = 3_000_000;
 
 pub struct HttpProbe {
     route: &'static str,
@@ -142,6 +143,28 @@ impl HttpProbes {
         self.add(WRITE, "deepest nesting", with_field("topic", "[".repeat(max_bytes)));
         self.add(WRITE, "longest field name", with_field(&"a".repeat(max_bytes), String::new()));
     }
+
+    /// This node parses schemas in its own process, so their cost is left to the tests of the child process.
+    #[rustfmt::skip]
+    fn add_registry(&mut self, max_bytes: usize) {
+        const REGISTER: &str = "POST /subjects/{subject}/versions";
+        let long = "a".repeat(HEAD_BYTES);
+        let post = |body: String| HttpRequest::new("POST", format!("/subjects/{NAME}-value/versions")).body(JSON, body);
+        let with_field = |name: &str, json: String| post(format!(r#"{{"schema":"\"int\"","{name}":{json}}}"#));
+        let list = |item: &str| format!("[{}]", vec![item; max_bytes / (item.len() + 1)].join(","));
+
+        self.add_valid(REGISTER, "valid", with_field("unknown", "0".to_owned()), 0);
+        self.add(REGISTER, "longest schema", post(format!(r#"{{"schema":"{}"}}"#, "a".repeat(max_bytes))));
+        self.add(REGISTER, "longest type", with_field("schemaType", format!(r#""{}""#, "a".repeat(max_bytes))));
+        self.add(REGISTER, "most references", with_field("references", list(r#"["","a",1]"#)));
+        self.add(REGISTER, "deepest nesting", with_field("unknown", "[".repeat(max_bytes)));
+        for name in ["metadata", "ruleSet", "unknown"] {
+            self.add(REGISTER, "objects in a field", with_field(name, format!(r#"{{"a":{}}}"#, list(r#"{"":0}"#))));
+        }
+        self.add_valid("GET /schemas", "valid", HttpRequest::get("/schemas"), 0);
+        self.add("GET /subjects", "longest prefix", HttpRequest::get(format!("/subjects?subjectPrefix={long}")));
+        self.add("GET /config/{subject}", "longest subject", HttpRequest::get(format!("/config/{PREFIX}{long}")));
+    }
 }
 
 /// The requests of a caller. They have at most `max_items` valid items, and bodies of about `max_bytes`.
@@ -155,6 +178,8 @@ pub fn probes(caller: Caller, max_items: usize, max_bytes: usize) -> Vec<HttpPro
     probes.add_writes(max_items, max_bytes.min(MAX_BODY_BYTES));
 
     assert_all_routes(probes.list.iter().map(|probe| probe.route));
+
+    probes.add_registry(max_bytes.min(MAX_REGISTRY_BODY_BYTES));
     probes.list
 }
 

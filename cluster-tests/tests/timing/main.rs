@@ -23,6 +23,7 @@ mod replica_loops;
 mod resources;
 mod rolling_restart;
 mod scale;
+mod schema_validation;
 mod size;
 mod steady;
 mod store;

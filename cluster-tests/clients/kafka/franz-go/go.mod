@@ -2,7 +2,10 @@ module quorate/franz-go-member
 
 go 1.27.0
 
-require github.com/twmb/franz-go v1.22.6
+require (
+	github.com/twmb/franz-go v1.22.6
+	github.com/twmb/franz-go/pkg/sr v1.9.0
+)
 
 require (
 	github.com/klauspost/compress v1.21.1 // indirect

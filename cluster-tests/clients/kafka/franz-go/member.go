@@ -58,6 +58,9 @@ func main() {
 	case "mirror":
 		useMirror(os.Args[2], os.Args[3], os.Args[4])
 		return
+	case "registry":
+		checkRegistry(os.Args[2], os.Args[3], os.Args[4])
+		return
 	case "herd":
 		herd(os.Args[2], os.Args[3], os.Args[4:])
 		return

@@ -4,5 +4,6 @@ mod bad_sources;
 mod copying;
 mod faults;
 mod reversal;
+mod schemas;
 mod security;
 mod setup;

@@ -44,6 +44,8 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("GET /topics/{topic}/partitions", topic(Describe)),
         ("GET /topics/{topic}/records", topic(Describe)),
         ("GET /topics/{topic}/delete", topic(Describe)),
+        ("GET /registry/subject?name={topic}-value", topic_alone(Describe)),
+        ("GET /registry/diff?name={topic}-value", topic_alone(Describe)),
         ("GET /groups/{group}", group(Describe)),
         ("GET /groups/{group}/reset?topic={topic}", group(Describe) && topic(Describe)),
         ("GET /groups/{group}/settings", group(DescribeConfigs)),
@@ -54,6 +56,8 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /do/abort-transaction producer=0&epoch=0", actor.has(Cluster, Alter)),
         ("POST /do/create-topic name={topic}", enters && actor.may_create()),
         ("POST /do/produce value=a", topic_alone(Write)),
+        ("POST /do/produce value=1&value_schema=rights-numbers", topic_alone(Write)),
+        ("POST /do/produce value=1&value_schema=other", false),
         ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),
         ("POST /do/alter-group group={group}&setting=consumer.session.timeout.ms&from=60000&to=70000", group(AlterConfigs)),
         ("POST /do/reset-offsets group=rights-{topic}&to=earliest", topic(Read) && group(Read)),
@@ -67,7 +71,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         "GET /links", "GET /links/{link}", "GET /security", "GET /find?q=rights", "GET /metrics",
     ];
     all.splice(..0, general.map(|request| (request, enters)));
-    let with_any_right = ["GET /", "GET /topics", "HEAD /live", "POST /search/stop"];
+    let with_any_right = ["GET /", "GET /topics", "GET /registry", "HEAD /live", "POST /search/stop"];
     all.splice(..0, with_any_right.map(|request| (request, !actor.rights.is_empty())));
     all
 }
@@ -115,6 +119,11 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
             !is_list || actor.has(Topic, Describe) || !answer.contains(&actor.topic),
             "{row}"
         );
+        assert!(
+            actor.has(Topic, Describe) || !answer.contains("name=rights-numbers"),
+            "{row}"
+        );
+        assert!(!answer.contains("hidden-subject"), "{row}");
         let is_of_topic = row.contains("/topics/") || row.contains("alter-topic");
         assert!(
             !is_of_topic || actor.has(Topic, DescribeConfigs) || !answer.contains("segment.bytes"),
@@ -184,6 +193,16 @@ async fn every_page_and_form_of_the_console_needs_its_right() {
     let (cluster, actors) = start(1, entering.chain(alone.clone()).collect()).await;
     assert_complete(&actors[0]);
     let node = &cluster.addresses[0];
+    let login = std::fs::read_to_string(cluster.folder("console").join("login")).unwrap();
+    for subject in ["rights-numbers", "hidden-subject"] {
+        let request = format!(
+            "POST /subjects/{subject}/versions\nHost: {node}\r\nContent-Type: application/json\r\nAuthorization: Basic {}",
+            STANDARD.encode(login.trim())
+        );
+        let answer = answer_to_form(node, &request, r#"{"schema":"\"int\""}"#).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    }
+
     let tried = stream::iter(&actors).map(|actor| try_all(node, actor));
     let wrong = tried.buffer_unordered(AT_A_TIME).collect().await;
     let foreign = format!("POST /login\nHost: {node}\r\nOrigin: https://other.test");

@@ -16,9 +16,9 @@ use super::{Actor, PASSWORD, assert_none, grant, sets_of_rights, start};
 use crate::console::answer_to_form;
 
 /// Actors at a time, because a node limits the logins in progress.
-const AT_A_TIME: usize = 4;
+pub(super) const AT_A_TIME: usize = 4;
 
-fn as_actor(actor: &Actor, request: HttpRequest) -> HttpRequest {
+pub(super) fn as_actor(actor: &Actor, request: HttpRequest) -> HttpRequest {
     match &actor.user {
         Some(user) => request.login(user, PASSWORD),
         None => request,

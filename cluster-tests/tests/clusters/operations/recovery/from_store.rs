@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use cluster_tests::eventually;
+use cluster_tests::http::{HttpRequest, avro_record, with_schema_id};
 use cluster_tests::store::TestStore;
 use quorate_auth::Mode;
 use quorate_client::{Client, OffsetToCommit};
@@ -488,4 +489,59 @@ async fn a_cluster_that_is_started_from_a_cold_backup_leaves_the_store_alone_unt
         read_numbers(&client, "orders").await,
         Vec::from_iter((1..=10).chain(31..=35))
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for uploads and a backup"]
+async fn restored_records_still_decode_and_new_schemas_get_unused_ids() {
+    let store = TestStore::from_env();
+    let mut original = Machines::prepare(1, &[1], Mode::Off).await;
+    original.use_store(&store);
+    original.start_nodes(&[1]).await;
+    let original_id = original.cluster_id(1).await;
+    let node = original.client_address(1);
+
+    create_orders(&original, 1).await;
+    let schema = avro_record(r#"{"name":"total","type":"int"}"#);
+    let id = HttpRequest::register("orders-value", &schema)
+        .send(&node)
+        .await
+        .schema_id();
+    let write = HttpRequest::write(
+        "orders",
+        "partition=0",
+        "application/octet-stream",
+        with_schema_id(id, &[14]),
+    );
+    write.send(&node).await.ok();
+    wait_for_uploads(&original.client(&[1]), 2, 1).await;
+    // A backup with this topic also has everything above.
+    create_topic(&original.client(&[1]), "marker", 1, 1).await;
+    wait_for_backup(&original, &store, 2).await;
+    original.kill(1).await;
+
+    let mut restored = Machines::prepare(1, &[1], Mode::Off).await;
+    restored.use_store(&store);
+    let flags = format!(
+        "--store {} --new-quorum --from-store {original_id}",
+        store.location()
+    );
+    restored.recover(1, &flags).await.success();
+    restored.start_nodes(&[1]).await;
+    let node = restored.client_address(1);
+
+    let record = eventually("the restored record", || async {
+        let response = HttpRequest::read("orders", "partition=0&from=earliest")
+            .send(&node)
+            .await;
+        let record = (response.status == 200).then(|| response.ok()["records"].get(0).cloned());
+        record.flatten().ok_or(response.body)
+    })
+    .await;
+    assert_eq!(record["value_json"], serde_json::json!({ "total": 7 }));
+    let new_id = HttpRequest::register("other", r#""int""#)
+        .send(&node)
+        .await
+        .schema_id();
+    assert!(new_id > id + (1 << 20), "{new_id}");
 }

@@ -145,6 +145,10 @@ impl Machines {
         &self.plans[node as usize - 1]
     }
 
+    pub fn client_address(&self, node: u32) -> Endpoint {
+        self.plan(node).client.clone()
+    }
+
     pub fn internal_address(&self, node: u32) -> Endpoint {
         self.plan(node).internal.clone()
     }
