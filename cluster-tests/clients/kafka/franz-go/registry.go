@@ -46,7 +46,8 @@ func expect[T any](actual, expected T) {
 
 func expectError(err error, expected *sr.Error) {
 	response, ok := errors.AsType[*sr.ResponseError](err)
-	if !ok || response.ErrorCode != expected.Code || response.StatusCode != expected.Code/100 {
+	// The first three digits of a code are the HTTP status.
+	if !ok || response.ErrorCode != expected.Code || fmt.Sprint(response.StatusCode) != fmt.Sprint(expected.Code)[:3] {
 		panic(fmt.Sprintf("expected error %d, but got %#v", expected.Code, err))
 	}
 }
