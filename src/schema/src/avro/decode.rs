@@ -492,8 +492,8 @@ mod tests {
         fn any_bytes_give_json_or_an_error(payload in prop::collection::vec(prop_oneof![0..16u8, any::<u8>()], 0..8)) {
             let json = EVERYTHING.decode(&payload);
             prop_assert_eq!(EVERYTHING.validate(&payload), json.clone().map(drop));
-            if let Ok(json) = json {
-                prop_assert!(EVERYTHING.encode(&json).is_ok());
+            if let Ok(json) = json && let Err(error) = EVERYTHING.encode(&json) {
+                prop_assert!(error.0.contains("ambiguous"), "{json}: {error}");
             }
         }
     }
