@@ -200,7 +200,12 @@ fn check_new_versions(
         }
 
         let own_mode = before.subjects().get(name).and_then(|subject| subject.mode);
-        match (change, own_mode.unwrap_or(before.mode(None))) {
+        let mode = match (own_mode, before.mode(None)) {
+            // No subject may assign IDs while the whole registry imports (SR-15).
+            (Some(RegistryMode::ReadWrite), RegistryMode::Import) => RegistryMode::Import,
+            (own_mode, default_mode) => own_mode.unwrap_or(default_mode),
+        };
+        match (change, mode) {
             (SchemaChange::Import(_), RegistryMode::Import) => counts.imports += 1,
             (SchemaChange::Register { schema, .. }, RegistryMode::ReadWrite) => {
                 check_compatibility(before, name, &schema.content)
