@@ -4,7 +4,8 @@
 //! A field is a path into the JSON value, such as `lines[0].sku`, or one of the record's own properties: `key`,
 //! `value`, `header.NAME`, `partition`, `offset` and `time`. The operators `= != < > <= >=` compare a field with a
 //! literal, and `~` matches it against a regular expression. `and`, `or`, `not` and parentheses combine conditions. Any
-//! other text is searched for in the key, the value and the headers.
+//! other text is searched for in the key, the value and the headers. If a path holds an RFC 3339 time, as the timestamps of
+//! decoded records do, a literal that [`Timestamp::parse`] accepts is compared with it as a time.
 //!
 //! A filter is limited to [`MAX_LENGTH`] bytes, [`MAX_DEPTH`] levels of nesting, and [`MAX_PATTERNS`] regular
 //! expressions with [`MAX_PATTERN_BYTES`] in total. Evaluation takes time proportional to the size of the record. A
@@ -13,6 +14,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use quorate_types::{PartitionId, Timestamp};
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
@@ -71,6 +73,8 @@ enum Test {
         /// Whether a record without the field passes.
         if_missing: bool,
         literal: String,
+        /// The literal as a time, if it is one and the field is a path.
+        time: Option<DateTime<Utc>>,
     },
     Matches(Regex),
 }
@@ -236,6 +240,10 @@ fn parse_test(
         }
     };
 
+    let time = match field {
+        Field::Json(_) => parse_time(literal, now),
+        _ => None,
+    };
     let literal = match (field, Timestamp::parse(literal, now)) {
         (Field::Time, Some(time)) => time.millis().to_string(),
         (Field::Time, None) => {
@@ -249,7 +257,16 @@ fn parse_test(
         is_equality: matches!(operator, "=" | "!="),
         if_missing,
         literal,
+        time,
     })
+}
+
+/// Parses a time like [`Timestamp::parse`], but keeps the fractions of a millisecond.
+fn parse_time(text: &str, now: Timestamp) -> Option<DateTime<Utc>> {
+    match DateTime::parse_from_rfc3339(text) {
+        Ok(time) => Some(time.to_utc()),
+        Err(_) => DateTime::from_timestamp_millis(Timestamp::parse(text, now)?.millis()),
+    }
 }
 
 /// A recursive descent parser. `or` has the lowest precedence, followed by `and` and `not`.
@@ -434,6 +451,7 @@ impl Candidate<'_> {
                     is_equality,
                     if_missing,
                     literal,
+                    time,
                 },
             ) => {
                 let Some(value) = self.field(field) else {
@@ -444,6 +462,10 @@ impl Candidate<'_> {
                 let is_text = matches!(field, Field::Key | Field::Value | Field::Header(_));
                 let ordering = if is_text && *is_equality {
                     Some(value.as_str().cmp(literal))
+                } else if let Some(time) = time
+                    && let Ok(value) = DateTime::parse_from_rfc3339(&value)
+                {
+                    Some(value.to_utc().cmp(time))
                 } else {
                     compare(&value, literal)
                 };
@@ -625,6 +647,27 @@ mod tests {
         ] {
             assert!(!matches(filter), "{filter}");
         }
+    }
+
+    #[test]
+    fn times_in_a_value_are_compared_as_times() {
+        let record = Record {
+            value: Some(r#"{"at":"2026-01-31T12:00:00.000500Z","day":"2026-01-31"}"#.into()),
+            ..record()
+        };
+        let matches = |filter: &str| parse(filter).unwrap().matches(PartitionId::new(0), &record);
+
+        for filter in [
+            "at > 2026-01-31T12:00:00Z",
+            "at = 2026-01-31T13:00:00.0005+01:00",
+            "at < 2026-01-31T08:00:00-05:00",
+            "at > 1769860800000 and at < 1769860800001",
+            "at > '2026-01-31 12:00' and at < '2026-01-31 12:01'",
+            "day = 2026-01-31",
+        ] {
+            assert!(matches(filter), "{filter}");
+        }
+        assert!(!matches("at <= 2026-01-31T12:00:00Z"));
     }
 
     #[test]
