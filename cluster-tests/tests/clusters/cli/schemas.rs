@@ -149,8 +149,13 @@ async fn copy_and_edit(shell: &Shell) {
 
     let mut record: Value = serde_json::from_str(dump.lines().next().unwrap()).unwrap();
     assert_eq!(record["key_message"], "shop.Key");
-    record["key_json"]["id"] = json!(9);
     record["value_json"]["name"] = json!("eva");
+    let result = shell
+        .produce("copy --input-format json", &record.to_string())
+        .await;
+    assert_fails(&result, &["value_json differs from the raw bytes"]);
+
+    record["key_json"]["id"] = json!(9);
     record["headers"] = json!([{ "key": "__value_schema_id", "value": "stale" }]);
     for name in ["key", "key_base64", "value", "value_base64"] {
         record.as_object_mut().unwrap().remove(name);

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use quorate_client::{Client, RegistryClient, RegistryError};
-use quorate_schema::{Schema, Undecodable};
+use quorate_schema::{Framed, Schema, Undecodable};
 use quorate_types::{InvalidValue, RecordPart, SchemaId, SchemaKey};
 use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::commands::produce::args::{InputFormat, ProduceArgs};
@@ -26,6 +27,8 @@ struct DecodedFields {
     json: String,
     id: Option<SchemaId>,
     message: Option<String>,
+    /// Whether the line also has the raw bytes.
+    has_bytes: bool,
 }
 
 /// What the flags say about the keys or the values.
@@ -40,7 +43,8 @@ pub(crate) struct Encoder<'a> {
     registry: RegistryClient,
     /// In the order of [`PARTS`].
     options: [PartOptions<'a>; 2],
-    schemas: HashMap<SchemaId, Arc<Schema>>,
+    /// Each schema that a line has named, or the reason why it is not available.
+    schemas: HashMap<SchemaId, Result<Arc<Schema>, String>>,
 }
 
 impl<'a> Encoder<'a> {
@@ -91,13 +95,22 @@ impl<'a> Encoder<'a> {
     pub(crate) async fn record(&mut self, line: Line) -> Result<InputRecord, InputError> {
         let mut line = line?;
         let fields = match self.args.input_format {
-            InputFormat::Json => self.take_decoded_fields(&mut line)?,
+            InputFormat::Json => take_decoded_fields(&mut line)?,
             InputFormat::Text => [None, None],
         };
         let mut record = record_input::decode(self.args, Ok(line))?;
 
         for (index, fields) in fields.into_iter().enumerate() {
             let part = PARTS[index];
+            if let Some(fields) = &fields
+                && fields.has_bytes
+                && self.options[index].schema.is_none()
+            {
+                // Without a flag, the raw bytes are written, so that a copy is exact.
+                self.check_unedited(&record, part, fields).await?;
+                continue;
+            }
+
             let bytes = match part {
                 RecordPart::Key => &mut record.key,
                 RecordPart::Value => &mut record.value,
@@ -137,67 +150,119 @@ impl<'a> Encoder<'a> {
         Ok(record)
     }
 
-    /// Returns the fields of a JSON line that must be encoded, and leaves a line that [`InputRecord`] accepts. Without a flag,
-    /// raw bytes take precedence, so that a copy is exact.
-    fn take_decoded_fields(
-        &self,
-        line: &mut Vec<u8>,
-    ) -> Result<[Option<DecodedFields>; 2], InvalidValue> {
-        let mut fields = [None, None];
-        if memchr::memmem::find(line, b"_json\"").is_none() {
-            return Ok(fields);
-        }
-        // The record's own parser explains a malformed line.
-        let Ok(mut object) = serde_json::from_slice::<BTreeMap<String, &RawValue>>(line) else {
-            return Ok(fields);
+    /// Refuses a line whose JSON differs from its raw bytes, because either may have been edited. If this cluster cannot decode
+    /// the bytes, the line counts as a copy from another one.
+    async fn check_unedited(
+        &mut self,
+        record: &InputRecord,
+        part: RecordPart,
+        fields: &DecodedFields,
+    ) -> Result<(), InputError> {
+        let bytes = match part {
+            RecordPart::Key => record.key.as_deref(),
+            RecordPart::Value => record.value.as_deref(),
+        };
+        let mut headers = record.headers.iter();
+        let header = headers.rfind(|header| header.key == part.schema_header());
+        let header = header.and_then(|header| header.value.as_deref());
+        let framed = bytes.and_then(|bytes| Framed::parse(bytes, header));
+        let (Some(id), Some(framed)) = (fields.id, framed) else {
+            return Ok(());
         };
 
-        for (index, part) in PARTS.into_iter().enumerate() {
+        if let Ok(schema) = self.schema(id).await
+            && let Ok(json) = schema.decode(&framed)
+            && json != fields.json
+            && let Ok(original) = quorate_types::parse_json(json.as_bytes())
+            && let Ok(edited) = quorate_types::parse_json(fields.json.as_bytes())
+            && !is_same_json(&original, &edited)
+        {
             let name = part.name();
-            let has_bytes =
-                object.contains_key(name) || object.contains_key(&format!("{name}_base64"));
-            let Some(json) = object.get(&format!("{name}_json")) else {
-                continue;
-            };
-            if has_bytes && self.options[index].schema.is_none() {
-                continue;
-            }
-
-            fields[index] = Some(DecodedFields {
-                json: json.get().to_owned(),
-                id: field(&object, &format!("{name}_schema_id"), "a schema's ID")?,
-                message: field(&object, &format!("{name}_message"), "a string")?,
-            });
-            if !has_bytes {
-                object.insert(name.to_owned(), RawValue::NULL);
-            }
+            return Err(malformed(format!(
+                "{name}_json differs from the raw bytes of the {name}; to write {name}_json, remove {name} or {name}_base64 \
+                 from the line, and to write the bytes, remove {name}_json"
+            )));
         }
-
-        if fields.iter().any(Option::is_some) {
-            *line = serde_json::to_vec(&object).expect("the keys are strings");
-        }
-        Ok(fields)
+        Ok(())
     }
 
     async fn schema(&mut self, id: SchemaId) -> Result<Arc<Schema>, InputError> {
-        if let Some(schema) = self.schemas.get(&id) {
-            return Ok(Arc::clone(schema));
+        if !self.schemas.contains_key(&id) {
+            if self.schemas.len() == MAX_CACHED {
+                self.schemas.clear();
+            }
+            let schema = self.fetch_schema(id).await;
+            self.schemas.insert(id, schema);
         }
+        self.schemas[&id].clone().map_err(malformed)
+    }
 
-        let to_error =
-            |error: RegistryError| malformed(format!("cannot look up schema {id}: {error}"));
+    async fn fetch_schema(&self, id: SchemaId) -> Result<Arc<Schema>, String> {
+        let describe = |error: RegistryError| format!("cannot look up schema {id}: {error}");
         let schema = lookup::by_key(&self.registry, SchemaKey::Id(id)).await;
-        let schema = schema.map_err(to_error)?;
-        let parsed = lookup::parse(&self.registry, &schema)
-            .await
-            .map_err(to_error)?;
-        let parsed = Arc::new(parsed.ok_or_else(|| malformed(unparsable(&schema).to_string()))?);
-
-        if self.schemas.len() == MAX_CACHED {
-            self.schemas.clear();
+        let schema = schema.map_err(describe)?;
+        let parsed = lookup::parse(&self.registry, &schema).await;
+        match parsed.map_err(describe)? {
+            Some(parsed) => Ok(Arc::new(parsed)),
+            None => Err(unparsable(&schema).to_string()),
         }
-        self.schemas.insert(id, Arc::clone(&parsed));
-        Ok(parsed)
+    }
+}
+
+/// Returns the decoded fields of a JSON line, and leaves a line that [`InputRecord`] accepts.
+fn take_decoded_fields(line: &mut Vec<u8>) -> Result<[Option<DecodedFields>; 2], InvalidValue> {
+    let mut fields = [None, None];
+    if memchr::memmem::find(line, b"_json\"").is_none() {
+        return Ok(fields);
+    }
+    // The record's own parser explains a malformed line.
+    let Ok(mut object) = serde_json::from_slice::<BTreeMap<String, &RawValue>>(line) else {
+        return Ok(fields);
+    };
+
+    for (index, part) in PARTS.into_iter().enumerate() {
+        let name = part.name();
+        let has_bytes = object.contains_key(name) || object.contains_key(&format!("{name}_base64"));
+        let Some(json) = object.get(&format!("{name}_json")) else {
+            continue;
+        };
+
+        fields[index] = Some(DecodedFields {
+            json: json.get().to_owned(),
+            id: field(&object, &format!("{name}_schema_id"), "a schema's ID")?,
+            message: field(&object, &format!("{name}_message"), "a string")?,
+            has_bytes,
+        });
+        if !has_bytes {
+            object.insert(name.to_owned(), RawValue::NULL);
+        }
+    }
+
+    if fields.iter().flatten().any(|fields| !fields.has_bytes) {
+        *line = serde_json::to_vec(&object).expect("the keys are strings");
+    }
+    Ok(fields)
+}
+
+/// Whether two values are equal, apart from the way in which a tool such as `jq` may write numbers (`1` for `1.0`).
+fn is_same_json(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Number(left), Value::Number(right)) if left.is_f64() || right.is_f64() => {
+            left.as_f64() == right.as_f64()
+        }
+        (Value::Array(left), Value::Array(right)) => {
+            let mut pairs = left.iter().zip(right);
+            left.len() == right.len() && pairs.all(|(left, right)| is_same_json(left, right))
+        }
+        (Value::Object(left), Value::Object(right)) => {
+            let is_in_right = |(name, left): (&String, &Value)| {
+                right
+                    .get(name)
+                    .is_some_and(|right| is_same_json(left, right))
+            };
+            left.len() == right.len() && left.iter().all(is_in_right)
+        }
+        _ => left == right,
     }
 }
 
