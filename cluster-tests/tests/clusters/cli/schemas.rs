@@ -187,6 +187,14 @@ async fn filter_binary_data(shell: &Shell) {
 }
 
 async fn alter_and_delete(shell: &Shell) {
+    let result = shell.run("schema alter odrers --compatibility none").await;
+    assert!(
+        result.stderr.contains("odrers has no versions"),
+        "{}",
+        result.stderr
+    );
+    result.success();
+
     let settings = shell
         .json("schema alter orders-key --compatibility full --mode readonly")
         .await;

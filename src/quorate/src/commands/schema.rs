@@ -355,6 +355,17 @@ async fn alter(global: &Global, registry: &RegistryClient, args: &AlterSchemaArg
         }
     }
 
+    // A subject may get its settings before its first version, so this is not an error.
+    if let Some(subject) = subject {
+        let path = format!("{}/versions?deleted=true", subject_path(subject));
+        let versions = registry.request_json(Method::GET, &path, None).await;
+        if versions.is_err_and(|error| error.error_code() == Some(40401)) {
+            output::notice(format!(
+                "warning: the subject {subject} has no versions; if it is misspelled, see `quorate schema list`"
+            ));
+        }
+    }
+
     let settings = Settings::read(registry, subject).await;
     let settings =
         settings.map_err(|error| registry_failure("cannot show the new settings", &error))?;

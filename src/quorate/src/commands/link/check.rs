@@ -43,7 +43,7 @@ pub(super) async fn run(
 
     match global.output {
         OutputFormat::Json => output::json(&as_json(&report))?,
-        OutputFormat::Text => print(&report)?,
+        OutputFormat::Text => print(&report, &settings)?,
     }
     match count(&report, v1::SourceFindingSeverity::Blocker) {
         0 => Ok(()),
@@ -86,7 +86,7 @@ fn format_finding(finding: &v1::SourceFinding) -> String {
     lines.join("\n")
 }
 
-fn print(report: &v1::CheckSourceResponse) -> Outcome {
+fn print(report: &v1::CheckSourceResponse, settings: &v1::LinkSettings) -> Outcome {
     let size = report.bytes.map(|bytes| format!(", {}", ByteSize(bytes)));
     let overview = format!(
         "The source is cluster {}, with {}.\nA link would copy {} ({}{}) and the offsets of {}.",
@@ -111,6 +111,10 @@ fn print(report: &v1::CheckSourceResponse) -> Outcome {
 
     let mut paragraphs = vec![overview];
     paragraphs.extend(report.findings.iter().map(format_finding));
+    if settings.registry.is_none() {
+        let advice = "If your applications use a schema registry, add `--registry URL`, so that the link copies its schemas too.";
+        paragraphs.push(advice.to_owned());
+    }
     paragraphs.push(verdict);
     print_paragraphs(paragraphs.into_iter().map(Some))
 }
