@@ -67,6 +67,8 @@ struct Pending {
     is_in_round: bool,
     /// The ends of the mirrors to promote in the request's previous round.
     previous_ends: Option<BTreeMap<TopicPartition, Offset>>,
+    /// The ends that had been reached when the schemas were last imported for this request.
+    imported_ends: Option<BTreeMap<TopicPartition, Offset>>,
     /// Why the previous round did not allow the promotion.
     obstacle: Option<String>,
 }
@@ -84,6 +86,7 @@ impl Requests {
             not_before: Duration::ZERO,
             is_in_round: false,
             previous_ends: None,
+            imported_ends: None,
             obstacle: None,
         });
     }
@@ -213,11 +216,18 @@ impl Pending {
         }
 
         // Every schema that a record below these ends names has been registered by now (LK-18).
-        let import = context
-            .host
-            .import_schemas(&context.link.name, self.request.deadline);
-        if let Err(error) = import.await {
-            return Some(Err(SyncError::Refused(error.message)));
+        if context.link.settings.registry.is_some() && self.imported_ends.as_ref() != Some(ends) {
+            let import = context
+                .host
+                .import_schemas(&context.link.name, self.request.deadline);
+            if let Err(error) = import.await {
+                return Some(Err(SyncError::Refused(error.message)));
+            }
+
+            // The import may have taken minutes. Another round notices new records, and a request that was canceled meanwhile.
+            self.imported_ends = Some(ends.clone());
+            self.not_before = Duration::ZERO;
+            return None;
         }
         if context.host.now() >= self.request.deadline {
             return None;
