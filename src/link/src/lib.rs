@@ -36,7 +36,7 @@ pub use fetcher::Fetcher;
 pub use host::{LinkHost, convert_all};
 pub use schemas::{
     ImportReport, SchemaImporter, SourceRegistry, TargetRegistry, VersionCopy, VersionKey,
-    check_registry, parse_version,
+    check_registry, parse_version, skip_ids,
 };
 pub use source::{
     Connection, Connector, FetchRequest, FetchResponse, FetchedPartition, GroupDefect, LogEdge,

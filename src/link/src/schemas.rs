@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use quorate_macros::boxed;
-use quorate_types::{CompatibilityLevel, SubjectName};
+use quorate_types::{CompatibilityLevel, SchemaId, SchemaType, SchemaVersion, SubjectName};
 
 pub use self::copy::{ImportReport, VersionCopy, VersionKey};
 pub use self::reader::{SourceRegistry, check_registry, parse_version};
@@ -23,6 +23,11 @@ use crate::source::{SourceError, SourceErrorKind, SourceResult};
 const CONCURRENT_SUBJECTS: usize = 8;
 /// The maximum number of versions at the source. The registry's 64 MiB have room for fewer.
 const MAX_VERSIONS: usize = 1_000_000;
+/// The number of IDs that the end of an import leaves to the source. It differs from the 2²⁰ that a recovery of the source
+/// skips (SR-3).
+const SKIPPED_IDS: u32 = 1_000_000;
+/// The subject that holds the last of those IDs.
+const PLACEHOLDER_SUBJECT: &str = "_quorate-skipped-ids";
 
 /// The registry that receives an import, and that must be in the mode IMPORT. An error of the kind
 /// [`SourceErrorKind::Rejected`] concerns only one version or level, so the import continues.
@@ -83,6 +88,39 @@ impl SchemaImporter {
         pass.copy_levels(subjects).await?;
         Ok(pass.report)
     }
+}
+
+/// Keeps new schemas from getting IDs that the source has assigned, or may still assign, but that were not copied (LK-18). It
+/// does nothing if fewer than a million IDs remain.
+///
+/// The next ID is above all imported ones (SR-15), so this imports a soft-deleted placeholder. An import from this registry
+/// copies the placeholder too, and thus knows where this cluster's own IDs begin.
+///
+/// # Errors
+/// If the target does not respond, or is not in the mode IMPORT.
+#[boxed]
+pub async fn skip_ids(target: &dyn TargetRegistry) -> SourceResult<()> {
+    let versions = target.versions().await?;
+    let highest_id = versions.values().map(|version| version.id.get()).max();
+    let id = highest_id.unwrap_or(0) + SKIPPED_IDS;
+    // With the ID as its number, two clusters never have the same version with different IDs.
+    let (Some(id), Some(number)) = (SchemaId::new(id), SchemaVersion::new(id)) else {
+        return Ok(());
+    };
+
+    let subject = SubjectName::new(PLACEHOLDER_SUBJECT).expect("the name is valid");
+    let placeholder = VersionCopy {
+        id,
+        guid: None,
+        schema_type: SchemaType::Avro,
+        text: r#"{"type":"record","name":"SkippedIds","fields":[]}"#.into(),
+        references: Vec::new(),
+        metadata: None,
+        is_deleted: true,
+        is_opaque: false,
+    };
+    target.import(&(subject, number), &placeholder).await?;
+    Ok(())
 }
 
 struct Pass<'a> {

@@ -9,15 +9,13 @@ use std::time::Duration;
 use quorate_auth::Login;
 use quorate_link::{
     SchemaImporter, SourceError, SourceErrorKind, SourceResult, TargetRegistry, VersionCopy,
-    VersionKey,
+    VersionKey, skip_ids,
 };
 use quorate_macros::{boxed, boxed_methods};
 use quorate_metadata::{LinkChange, LinkSettings, MetadataImage, SchemaRefusal, StoredSchema};
-use quorate_types::{
-    CompatibilityLevel, LinkName, RegistryMode, SchemaId, SchemaType, SchemaVersion, SubjectName,
-};
+use quorate_types::{CompatibilityLevel, LinkName, RegistryMode, SubjectName};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::admin::ChangeMode;
 use crate::caller::Caller;
@@ -33,10 +31,6 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time limit for a pass. The next one continues its work.
 const PASS_TIMEOUT: Duration = Duration::from_secs(600);
-/// The number of IDs that a promotion leaves to the source. It differs from the 2²⁰ that a recovery of the source skips (SR-3).
-const SKIPPED_IDS: u32 = 1_000_000;
-/// The subject that holds the last of those IDs.
-const PLACEHOLDER_SUBJECT: &str = "_quorate-skipped-ids";
 
 /// Whether a link has mirrors, and all of them are promoted.
 pub(super) fn is_promoted(image: &MetadataImage, link: &LinkName) -> bool {
@@ -270,7 +264,7 @@ async fn end_import(gateway: &Gateway, name: &LinkName) -> SourceResult<()> {
         .all()
         .all(|link| active_registry(&image, &link.name).is_none());
     if is_last && image.schemas().mode(None) == RegistryMode::Import {
-        skip_ids(&node).await.map_err(to_source_error)?;
+        skip_ids(&LocalRegistry(gateway.caller(Login::node()))).await?;
         let mode = Some(RegistryMode::ReadWrite);
         let result = node.registry().set_mode(None, mode, false).await;
         result.map_err(to_source_error)?;
@@ -290,40 +284,4 @@ async fn end_import(gateway: &Gateway, name: &LinkName) -> SourceResult<()> {
         info!("the import of schemas has ended");
     }
     Ok(())
-}
-
-/// Keeps new schemas from getting IDs that the source has assigned, or may still assign, but that were not copied.
-///
-/// The next ID is above all imported ones (SR-15), so this imports a soft-deleted placeholder. A link that copies this registry
-/// copies the placeholder too, and thus knows where this cluster's own IDs begin.
-async fn skip_ids(node: &Caller) -> Result<(), RegistryError> {
-    let highest_id = node
-        .metadata()
-        .schemas()
-        .all()
-        .get_max()
-        .map_or(0, |(id, _)| id.get());
-    let Some(id) = SchemaId::new(highest_id + SKIPPED_IDS) else {
-        warn!("too few schema IDs remain to skip those that the source may have assigned");
-        return Ok(());
-    };
-
-    let subject = SubjectName::new(PLACEHOLDER_SUBJECT).expect("the name is valid");
-    let input = SchemaInput {
-        schema_type: SchemaType::Avro,
-        text: r#"{"type":"record","name":"SkippedIds","fields":[]}"#.into(),
-        references: Vec::new(),
-        metadata: None,
-    };
-    let names = ImportedNames {
-        id,
-        // With this number, two clusters never have the same version with different IDs.
-        version: SchemaVersion::new(id.get()),
-        guid: None,
-        is_deleted: true,
-    };
-    node.registry()
-        .import(&subject, &input, names)
-        .await
-        .map(drop)
 }

@@ -78,12 +78,13 @@ async fn an_import_keeps_everything_and_can_be_repeated() {
     let error = register(&target, "new").await.unwrap_err();
     assert_eq!(error.error_code(), Some(42205));
     quorate(&target, "schema import --finish").await.success();
-    assert_eq!(register(&target, "new").await.unwrap(), 5);
+    // The source may have assigned the ID 5 to a schema that was not copied.
+    assert_eq!(register(&target, "new").await.unwrap(), 1_000_005);
 
     assert_fails(&target, &command, "--force").await;
-    register(&source, "other").await.unwrap();
+    register(&source, "new").await.unwrap();
     let command = format!("{command} --force --finish");
-    assert_fails(&target, &command, "5 already belongs to a different").await;
+    assert_fails(&target, &command, "ID 5 at the source, but 1000005 here").await;
 }
 
 #[tokio::test]

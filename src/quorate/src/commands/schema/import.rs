@@ -7,7 +7,7 @@ use quorate_client::{ClientFolder, Method, RegistryClient, RegistryError};
 use quorate_gateway::RemoteRegistry;
 use quorate_link::{
     ImportReport, SchemaImporter, SourceResult, TargetRegistry, VersionCopy, VersionKey,
-    check_registry, parse_version,
+    check_registry, parse_version, skip_ids,
 };
 use quorate_macros::boxed_methods;
 use quorate_types::{CompatibilityLevel, RegistryMode, SubjectName, parse_json};
@@ -184,6 +184,23 @@ async fn copy(
     })
 }
 
+/// Ends an import. The IDs above the copied ones are skipped first, because records may name schemas that were not copied.
+async fn finish(registry: &RegistryClient) -> Outcome {
+    let what = "cannot finish the import";
+    let response = registry.request_json(Method::GET, "/mode", None).await;
+    let response = response.map_err(|error| registry_failure(what, &error))?;
+
+    if response["mode"] == json!(RegistryMode::Import) {
+        let target = ClusterRegistry {
+            client: registry.clone(),
+            progress: ProgressBar::hidden(),
+        };
+        let result = skip_ids(&target).await;
+        result.map_err(|error| Failure::new(what, error))?;
+    }
+    set_mode(registry, RegistryMode::ReadWrite, false).await
+}
+
 pub(super) async fn run(global: &Global, registry: &RegistryClient, args: &ImportArgs) -> Outcome {
     let report = match &args.url {
         Some(url) => copy(registry, url, args).await?,
@@ -193,7 +210,7 @@ pub(super) async fn run(global: &Global, registry: &RegistryClient, args: &Impor
     let mut mode = RegistryMode::Import;
     if args.finish && report.failures.is_empty() {
         mode = RegistryMode::ReadWrite;
-        set_mode(registry, mode, false).await?;
+        finish(registry).await?;
     }
 
     match global.output {
