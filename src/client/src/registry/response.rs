@@ -11,8 +11,8 @@ use crate::error::ClientError;
 
 /// Enough for the largest schema with every character escaped, and for the names of 100,000 subjects.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The maximum number of objects in a response. Each takes hundreds of bytes when it is parsed.
-const MAX_OBJECTS: usize = 300_000;
+/// The maximum number of objects and arrays in a response. Each takes hundreds of bytes when it is parsed.
+const MAX_CONTAINERS: usize = 400_000;
 /// A longer error message from a registry is cut off.
 const MAX_MESSAGE_CHARS: usize = 16 << 10;
 
@@ -89,8 +89,9 @@ where
         }
     }
 
-    if bytes.iter().filter(|byte| **byte == b'{').count() > MAX_OBJECTS {
-        let why = format!("it has more than {MAX_OBJECTS} objects");
+    let containers = bytes.iter().filter(|byte| matches!(byte, b'{' | b'['));
+    if containers.count() > MAX_CONTAINERS {
+        let why = format!("it has more than {MAX_CONTAINERS} objects and arrays");
         return Err(RegistryError::InvalidResponse(why));
     }
     if !status.is_success() {

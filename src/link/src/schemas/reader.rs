@@ -224,6 +224,10 @@ impl Reader<'_> {
         let path = format!("/subjects/{}/versions", encode(subject));
         let all = self.list(&format!("{path}?deleted=true")).await?;
         let live = self.list(&path).await?;
+        // A proxy may reject the encoded name. The subject must not then count as copied.
+        if all.is_none() && live.is_none() {
+            return Err(malformed("it lists this subject, but not its versions"));
+        }
 
         let mut versions = BTreeMap::new();
         versions.extend(all.into_iter().flatten().map(|number| (number, true)));

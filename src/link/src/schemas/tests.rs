@@ -140,6 +140,13 @@ fn references_come_first_and_a_repeat_writes_nothing() {
 }
 
 #[test]
+fn a_subject_whose_versions_are_not_found_is_a_failure() {
+    let mut fixture = Fixture::default();
+    fixture.source.append("/subjects?deleted=true", "a".into());
+    assert!(fixture.run().failures[0].contains("but not its versions"));
+}
+
+#[test]
 fn only_soft_deletions_are_copied() {
     let mut fixture = Fixture::default();
     fixture.source.add("a", 1, &[]);
