@@ -39,13 +39,25 @@ pub(super) fn compare(
     }
 
     let (reader, writer) = comparison.orient(new, old);
-    for message in writer.messages() {
+    for message in declaring_file(writer).messages() {
         comparison.declared_message(reader, &message);
     }
     while let Some((new, old)) = comparison.pending.pop_front() {
         comparison.message(&new, &old);
     }
     comparison.incompatibilities
+}
+
+/// The file itself, or the one for which it stands if it only has an `import public`.
+fn declaring_file(file: &FileDescriptor) -> FileDescriptor {
+    let mut file = file.clone();
+    loop {
+        let dependency = file.public_dependencies().next();
+        match dependency {
+            Some(dependency) if file.messages().len() == 0 => file = dependency,
+            _ => return file,
+        }
+    }
 }
 
 struct Comparison {
@@ -142,6 +154,15 @@ impl Comparison {
     }
 
     fn field(&mut self, new: &FieldDescriptor, old: &FieldDescriptor) {
+        let (reader, writer) = self.orient(new.cardinality(), old.cardinality());
+        if reader == Cardinality::Required && writer != Cardinality::Required {
+            let reason = self.choose(
+                "the new schema requires this field, but the old schema does not",
+                "the old schema requires this field, but the new schema does not",
+            );
+            self.report(new.full_name(), reason, "keep the field's label");
+        }
+
         let is_compatible = match (new.kind(), old.kind()) {
             (Kind::Message(new_type), Kind::Message(old_type)) => {
                 // The entry of a map is named after its field, and fields may be renamed.

@@ -68,6 +68,7 @@ fn some_changes_break_both_directions() {
 fn some_changes_break_one_direction() {
     for (old, new) in [
         ("message C {}", ""),
+        ("optional bool a = 1;", "required bool a = 1;"),
         (
             "oneof o { bool a = 1; bool b = 2; }",
             "oneof o { bool a = 1; }",
@@ -80,6 +81,20 @@ fn some_changes_break_one_direction() {
         assert_eq!(verdicts(old, new), [false, true], "{old} to {new}");
         assert_eq!(verdicts(new, old), [true, false], "{new} to {old}");
     }
+}
+
+#[test]
+fn a_file_with_only_a_public_import_stands_for_that_file() {
+    let parse = |kind| {
+        let file = import(
+            "m.proto",
+            &format!("message M {{ optional {kind} a = 1; }}"),
+        );
+        ProtobufSchema::parse("import public 'm.proto';", &[file]).unwrap()
+    };
+    let old = parse("int64");
+    assert_eq!(parse("int32").incompatibilities(&old, Backward), []);
+    assert_eq!(parse("string").incompatibilities(&old, Backward).len(), 1);
 }
 
 #[test]
