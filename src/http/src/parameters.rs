@@ -3,6 +3,9 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use quorate_types::PartitionId;
 
@@ -73,21 +76,38 @@ impl Parameters {
         Ok(number.map(PartitionId::new))
     }
 
-    /// Reads a parameter that has one of two values.
-    pub(crate) fn choice<T: Copy>(
+    /// Reads `key` or `key_base64`.
+    pub(crate) fn key(&mut self) -> Result<Option<Bytes>, Problem> {
+        match (self.take("key")?, self.take("key_base64")?) {
+            (Some(_), Some(_)) => Err(Problem::invalid(
+                "specify either key or key_base64, not both",
+            )),
+            // A plus sign that was not percent-encoded has become a space.
+            (None, Some(text)) => match STANDARD.decode(text.replace(' ', "+")) {
+                Ok(key) => Ok(Some(key.into())),
+                Err(error) => Err(Problem::invalid(format!(
+                    "key_base64: invalid base64: {error}"
+                ))),
+            },
+            (text, None) => Ok(text.map(Bytes::from)),
+        }
+    }
+
+    /// Reads a parameter that has one of a few values.
+    pub(crate) fn choice<T: Copy, const N: usize>(
         &mut self,
         name: &str,
-        choices: [(&str, T); 2],
+        choices: [(&str, T); N],
     ) -> Result<Option<T>, Problem> {
         let Some(text) = self.take(name)? else {
             return Ok(None);
         };
         match choices.iter().find(|(word, _)| *word == text) {
             Some((_, value)) => Ok(Some(*value)),
-            None => Err(Problem::invalid(format!(
-                "{name} must be {} or {}",
-                choices[0].0, choices[1].0
-            ))),
+            None => {
+                let words = choices.map(|(word, _)| word).join(" or ");
+                Err(Problem::invalid(format!("{name} must be {words}")))
+            }
         }
     }
 

@@ -6,8 +6,6 @@ use std::sync::LazyLock;
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG};
@@ -23,6 +21,7 @@ use quorate_replication::Produced;
 use quorate_types::{ErrorCode, InvalidValue, Offset, PartitionId, RequestError, Timestamp};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
+use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use crate::body::{BodyLimit, read_body};
@@ -47,7 +46,8 @@ const MAX_TIMEOUT_MS: u32 = 300_000;
 enum BodyFormat {
     /// The body is the value of this record.
     Raw(InputRecord),
-    JsonArray,
+    /// An array is a list of records. Any other JSON is the value of this record, whatever fields it has.
+    Json(InputRecord),
     JsonLines,
 }
 
@@ -136,10 +136,12 @@ fn body_format(head: &Parts, parameters: &mut Parameters) -> Result<BodyFormat, 
     let media_type = content_type
         .and_then(|value| value.split(';').next())
         .unwrap_or_default();
-    let format = match media_type.trim().to_ascii_lowercase().as_str() {
-        "application/json" => BodyFormat::JsonArray,
+    let record = raw_record(parameters)?;
+    match media_type.trim().to_ascii_lowercase().as_str() {
+        "application/json" => Ok(BodyFormat::Json(record)),
         "application/x-ndjson" | "application/ndjson" | "application/jsonl" => {
-            BodyFormat::JsonLines
+            refuse_record_parameters(&record)?;
+            Ok(BodyFormat::JsonLines)
         }
         // Storing the REST Proxy's envelope as one value would look like a success to its clients.
         other if other.starts_with("application/vnd.kafka.") => {
@@ -147,40 +149,25 @@ fn body_format(head: &Parts, parameters: &mut Parameters) -> Result<BodyFormat, 
                 "this API is not compatible with Confluent's REST Proxy; send an array of records such as \
                  [{\"key\": \"k\", \"value\": \"v\"}] with Content-Type: application/json",
             );
-            return Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+            Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
         }
-        _ => return raw_record(parameters).map(BodyFormat::Raw),
-    };
-
-    let record_parameters = ["key", "key_base64", "header", "timestamp_ms"];
-    match record_parameters
-        .into_iter()
-        .find(|name| parameters.has(name))
-    {
-        Some(name) => Err(Problem::invalid(format!(
-            "the parameter {name} applies only to a raw body; put it into each record, or send the body with \
-             Content-Type: application/octet-stream to write it as one value"
-        ))),
-        None => Ok(format),
+        _ => Ok(BodyFormat::Raw(record)),
     }
 }
 
+/// Fails if the parameters of a request with a list of records describe a single `record`.
+fn refuse_record_parameters(record: &InputRecord) -> Result<(), Problem> {
+    if *record == InputRecord::default() {
+        return Ok(());
+    }
+    Err(Problem::invalid(
+        "the parameters key, key_base64, header and timestamp_ms apply only to a single value, but the body is a list of \
+         records; put them into each record, or send the body with Content-Type: application/octet-stream to write it as \
+         one value",
+    ))
+}
+
 fn raw_record(parameters: &mut Parameters) -> Result<InputRecord, Problem> {
-    let key = match (parameters.take("key")?, parameters.take("key_base64")?) {
-        (Some(_), Some(_)) => {
-            return Err(Problem::invalid(
-                "specify either key or key_base64, not both",
-            ));
-        }
-        (None, Some(text)) => {
-            // A plus sign that was not percent-encoded has become a space.
-            let key = STANDARD.decode(text.replace(' ', "+"));
-            Some(key.map_err(|error| {
-                Problem::invalid(format!("key_base64: invalid base64: {error}"))
-            })?)
-        }
-        (text, None) => text.map(String::into_bytes),
-    };
     let headers = parameters.take_all("header").into_iter().map(|header| {
         let (key, value) = header
             .split_once(':')
@@ -192,7 +179,7 @@ fn raw_record(parameters: &mut Parameters) -> Result<InputRecord, Problem> {
     });
 
     Ok(InputRecord {
-        key: key.map(Bytes::from),
+        key: parameters.key()?,
         headers: headers.collect::<Result<_, Problem>>()?,
         timestamp: parameters
             .number("timestamp_ms", i64::MIN..=i64::MAX)?
@@ -225,10 +212,7 @@ impl<'de> Visitor<'de> for RecordList {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            "an array of records such as [{\"value\": \"text\"}] (to write a JSON document as one value, send it with \
-             Content-Type: application/octet-stream)",
-        )
+        f.write_str("an array of records")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
@@ -250,6 +234,10 @@ fn malformed(error: &serde_json::Error, first_line: usize) -> Problem {
         "trailing characters" => {
             "; with curl, send NDJSON with --data-binary, because -d removes the line breaks"
         }
+        _ if error.is_data() => {
+            "; an array or NDJSON is a list of records such as {\"value\": {\"id\": 1}}, unless it is sent with \
+             Content-Type: application/octet-stream"
+        }
         _ => "",
     };
     Problem::invalid(format!(
@@ -266,7 +254,12 @@ fn parse_body(format: BodyFormat, body: &Bytes) -> Result<Vec<InputRecord>, Prob
             value: Some(body.clone()),
             ..record
         }),
-        BodyFormat::JsonArray => {
+        BodyFormat::Json(record) if !body.trim_ascii_start().starts_with(b"[") => {
+            serde_json::from_slice::<&RawValue>(body).map_err(|error| malformed(&error, 1))?;
+            return parse_body(BodyFormat::Raw(record), body);
+        }
+        BodyFormat::Json(record) => {
+            refuse_record_parameters(&record)?;
             let mut json = serde_json::Deserializer::from_slice(body);
             let result = json
                 .deserialize_seq(list)

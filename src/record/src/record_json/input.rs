@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_types::{PartitionId, Timestamp};
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
 
 use crate::record::RecordHeader;
 
@@ -21,7 +22,7 @@ const MAX_HEADERS: usize = 10_000;
 pub struct InputRecord {
     /// From `key` or `key_base64`.
     pub key: Option<Bytes>,
-    /// From `value` or `value_base64`.
+    /// From `value` or `value_base64`. A `value` that is neither a string nor null is kept as the JSON that the client wrote.
     pub value: Option<Bytes>,
     /// At most 10,000 headers.
     pub headers: Vec<RecordHeader>,
@@ -67,6 +68,21 @@ fn read_bytes<'de, A: MapAccess<'de>>(
     Ok(())
 }
 
+/// Reads the `value` of a record. Parsing and printing other JSON than a string would reorder fields and round numbers.
+fn read_value<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Vec<u8>>, A::Error> {
+    let json = map.next_value::<&RawValue>()?.get();
+    if json == "null" {
+        return Ok(None);
+    }
+    if !json.starts_with('"') {
+        return Ok(Some(json.into()));
+    }
+
+    let text: String = serde_json::from_str(json)
+        .map_err(|_| A::Error::custom("value has an escape sequence that is not valid Unicode"))?;
+    Ok(Some(text.into_bytes()))
+}
+
 fn unknown_field<E: Error>(name: &str, owner: &str) -> E {
     let name: String = name.chars().take(100).collect();
     E::custom(format_args!("{name} is not a field of a {owner}"))
@@ -88,6 +104,7 @@ impl<'de> Visitor<'de> for RecordVisitor {
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "key" | "key_base64" => read_bytes(&mut map, &name, &mut key)?,
+                "value" if value.is_none() => value = Some(read_value(&mut map)?),
                 "value" | "value_base64" => read_bytes(&mut map, &name, &mut value)?,
                 "headers" => {
                     let headers: Option<HeaderList> = field(&mut map, &name, "a list of headers")?;
@@ -261,7 +278,9 @@ mod tests {
         for (wrong, says) in [
             ("[]", "expected a record"),
             (r#"{"key": "k"}"#, "value is missing"),
-            (r#"{"value": 7}"#, "value must be a string or null"),
+            (r#"{"key": 7, "value": ""}"#, "key must be a string or null"),
+            (r#"{"value": "\ud800"}"#, "not valid Unicode"),
+            (r#"{"value_base64": "", "value": 7}"#, "not both"),
             (r#"{"value": "", "value_base64": ""}"#, "not both"),
             (r#"{"value_base64": "?"}"#, "value_base64: "),
             (r#"{"value": "v", "Key": "k"}"#, "Key is not a field"),
