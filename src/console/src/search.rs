@@ -15,14 +15,13 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_auth::Tenant;
-use quorate_gateway::{Caller, PartitionMetadata, RecordDecoder};
+use quorate_gateway::{Caller, DecodedRecord, PartitionMetadata, RecordDecoder};
 use quorate_metadata::Topic;
 use quorate_net::{SharedLimit, SharedPermit};
 use quorate_record::{Batch, Filter, Record};
 use quorate_types::{Offset, PartitionId, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::decoding::DecodedRecord;
 use crate::records::{Batches, MAX_DECOMPRESSED, ReadError, decompress, fetch};
 
 /// The maximum numbers of concurrent searches, and of pages that follow a topic. Each principal gets a share (SEC-31).

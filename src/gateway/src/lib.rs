@@ -62,6 +62,7 @@ pub use quorate_queue::{Acknowledgments, Delivery};
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use schemas::changes::DeletionTarget;
 pub use schemas::checker::{CHECK_SCHEMA_COMMAND, serve_schema_check};
+pub use schemas::decoded_record::DecodedRecord;
 pub use schemas::decoder::RecordDecoder;
 pub use schemas::error::RegistryError;
 pub use schemas::reads::{FoundSchema, FoundVersion};

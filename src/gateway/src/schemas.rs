@@ -4,6 +4,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod checker;
+pub(crate) mod decoded_record;
 pub(crate) mod decoder;
 pub(crate) mod error;
 mod permissions;

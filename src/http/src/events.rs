@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::HeaderName;
 use quorate_broker::Holder;
-use quorate_gateway::{Caller, Start, serve_on_task};
+use quorate_gateway::{Caller, serve_on_task};
 use quorate_net::LoginWatch;
 use quorate_types::ErrorCode;
 use tokio::sync::mpsc;
@@ -27,7 +27,7 @@ use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::{ReadRequest, with_memory};
 use crate::state::HttpApi;
-use crate::topic_reader::TopicReader;
+use crate::topic_reader::{ReadKind, TopicReader};
 
 pub(crate) const CONTENT_TYPE: &str = "text/event-stream";
 /// How long a browser waits before it reconnects, in milliseconds.
@@ -106,7 +106,7 @@ pub(crate) async fn follow(
     positions: PositionEvents,
     login: LoginWatch,
 ) -> Result<Response, Problem> {
-    let mut reader = TopicReader::open(caller, &request, Start::Latest).await?;
+    let mut reader = TopicReader::open(caller, &request, ReadKind::Stream).await?;
     // Only an error status keeps a browser from reconnecting forever.
     reader.check_positions().await?;
 

@@ -1,20 +1,22 @@
 //! `GET /v1/topics/{topic}/records` with a JSON response.
 
-use std::io::Write;
+use std::io::{self, Write};
+use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_TYPE, ETAG};
 use quorate_broker::Holder;
-use quorate_gateway::{Caller, Start};
+use quorate_gateway::Caller;
 use quorate_net::SharedPermit;
 use quorate_types::Offset;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::problem::Problem;
-use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable, with_memory};
+use crate::reads::selection::MAX_SCAN_BYTES;
+use crate::reads::{LEADER_TIMEOUT, MAX_LIMIT, ReadRequest, unavailable, with_memory};
 use crate::state::HttpApi;
-use crate::topic_reader::{STRAGGLER_WAIT, TopicReader};
+use crate::topic_reader::{ReadKind, STRAGGLER_WAIT, TopicReader};
 
 const DEFAULT_LIMIT: usize = 100;
 /// The size of a page's records. The first record may be larger.
@@ -69,10 +71,16 @@ pub(crate) async fn read(
     caller: &Caller,
     request: ReadRequest,
 ) -> Result<Response, Problem> {
-    let mut reader = TopicReader::open(caller, &request, Start::Earliest).await?;
-    let limit = request.limit.unwrap_or(DEFAULT_LIMIT);
-    let waits_until = Instant::now() + request.wait;
+    let mut reader = TopicReader::open(caller, &request, ReadKind::Page).await?;
+    let (default_limit, wait) = match request.last {
+        // The reader ends after those records.
+        Some(_) => (MAX_LIMIT, Duration::ZERO),
+        None => (DEFAULT_LIMIT, request.wait),
+    };
+    let limit = request.limit.unwrap_or(default_limit);
+    let waits_until = Instant::now() + wait;
     let mut deadline = waits_until.max(Instant::now() + LEADER_TIMEOUT);
+    let scan_deadline = deadline;
 
     let start = reader.cursor.clone();
 
@@ -101,19 +109,44 @@ pub(crate) async fn read(
             break;
         }
 
-        if !page.fill(caller, &mut reader, limit).await? {
+        if !page.fill(caller, &mut reader, limit).await? || reader.skipped_bytes >= MAX_SCAN_BYTES {
             break;
         }
         if page.count > 0 {
+            // A scan continues for as long as it makes progress.
+            if reader.skipped_bytes > 0 {
+                deadline = scan_deadline;
+            }
             deadline = deadline.min(Instant::now() + STRAGGLER_WAIT);
         }
     }
-    // An empty page would claim that there are no records.
+
+    // An empty page would claim that there are no records. That of a scan is needed for its cursor.
     let is_stuck = !reader.is_caught_up() && Instant::now() >= deadline && reader.cursor == start;
-    if page.count == 0 && (is_stuck || reader.high_watermarks.contains(&None)) {
+    let is_empty = page.count == 0 && reader.skipped_bytes == 0;
+    if is_empty && (is_stuck || reader.high_watermarks.contains(&None)) {
         return Err(unavailable());
     }
 
+    write_position(&mut page.json, &request, &reader).expect("writing to memory cannot fail");
+    let cursor = &reader.cursor;
+    let mut response = (
+        [(CONTENT_TYPE, "application/json")],
+        with_memory(page.json, page.memory),
+    )
+        .into_response();
+    if cursor.positions.len() == 1 {
+        response.headers_mut().insert(ETAG, cursor.entity_tag());
+    }
+    Ok(response)
+}
+
+/// Appends the rest of a page after its records.
+fn write_position(
+    json: &mut Vec<u8>,
+    request: &ReadRequest,
+    reader: &TopicReader,
+) -> io::Result<()> {
     let cursor = &reader.cursor;
     let positions = cursor
         .positions
@@ -127,20 +160,20 @@ pub(crate) async fn read(
             "high_watermark": end.map(Offset::get),
         })
     });
-    let partitions: serde_json::Value = partitions.collect();
-    writeln!(
-        page.json,
-        r#"],"partitions":{partitions},"cursor":"{cursor}"}}"#
-    )
-    .expect("writing to memory cannot fail");
+    let partitions: Value = partitions.collect();
+    write!(json, r#"],"partitions":{partitions}"#)?;
 
-    let mut response = (
-        [(CONTENT_TYPE, "application/json")],
-        with_memory(page.json, page.memory),
-    )
-        .into_response();
-    if cursor.positions.len() == 1 {
-        response.headers_mut().insert(ETAG, cursor.entity_tag());
+    if request.selection.key.is_some() {
+        let partition = cursor.first_partition;
+        let next_offset = cursor.positions[0].offset;
+        write!(
+            json,
+            r#","partition":{partition},"next_offset":{next_offset}"#
+        )?;
     }
-    Ok(response)
+    if let Some(warning) = &reader.warning {
+        write!(json, r#","warning":{}"#, Value::from(warning.as_str()))?;
+    }
+    let at_end = reader.is_caught_up();
+    writeln!(json, r#","at_end":{at_end},"cursor":"{cursor}"}}"#)
 }

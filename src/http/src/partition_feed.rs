@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, FetchPermits, MAX_BACKOFF, PartitionReader, TopicKey};
+use quorate_gateway::{
+    Caller, FetchPermits, MAX_BACKOFF, PartitionReader, Start, StreamReaders, TopicKey,
+};
+use quorate_metadata::Topic;
 use quorate_record::Record;
 use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
 use quorate_wire::ErrorInfo;
@@ -17,6 +20,7 @@ use crate::cursor::{Cursor, Position};
 use crate::decoding::{DecodedFields, decode_slice};
 use crate::gaps::{Gap, GapCause, LogHistory};
 use crate::problem::Problem;
+use crate::reads::selection::{Selection, SkippedRecords};
 use crate::reads::unavailable;
 
 /// Why a partition cannot be read any further.
@@ -41,10 +45,12 @@ impl ReadFailure {
 
 /// The result of one fetch, or a part of it.
 pub(crate) struct FetchedRecords {
+    /// The selected records.
     pub(crate) records: VecDeque<Record>,
+    pub(crate) skipped: SkippedRecords,
     /// Empty if no record has a schema.
     pub(crate) decoded: DecodedFields,
-    /// The offset after the records, and after any transaction markers and aborted records that follow them (R22).
+    /// The offset after the records, and after any transaction markers, aborted and skipped records that follow them (R22).
     pub(crate) end: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) history: LogHistory,
@@ -181,36 +187,66 @@ impl FeedSource {
     }
 }
 
-pub(crate) struct PartitionFeed {
-    pub(crate) source: FeedSource,
-    reader: PartitionReader,
-    /// The gap at which the last fetch was cut off. `reader` has already passed it.
-    gap: Option<Gap>,
-    /// The records of the last fetch that remain to be decoded.
-    backlog: Option<Box<FetchedRecords>>,
+/// Creates the feeds of one request.
+pub(crate) struct Feeds {
+    pub(crate) readers: StreamReaders,
+    pub(crate) topic: Topic,
+    pub(crate) selection: Selection,
 }
 
-impl PartitionFeed {
-    pub(crate) fn new(source: FeedSource, reader: PartitionReader) -> Box<Self> {
-        Box::new(Self {
+impl Feeds {
+    /// Creates a feed that starts at `start`. With `until`, it treats that offset as the end of the log forever.
+    pub(crate) fn open(
+        &self,
+        source: FeedSource,
+        start: Offset,
+        until: Option<Offset>,
+    ) -> Box<PartitionFeed> {
+        let start = Start::Offset(start, None);
+        Box::new(PartitionFeed {
+            reader: self.readers.reader(&self.topic, source.id.partition, start),
             source,
-            reader,
+            selection: self.selection.clone(),
+            until,
             gap: None,
             backlog: None,
         })
     }
+}
 
+pub(crate) struct PartitionFeed {
+    pub(crate) source: FeedSource,
+    reader: PartitionReader,
+    selection: Selection,
+    until: Option<Offset>,
+    /// The gap at which the last fetch was cut off. `reader` has already passed it.
+    gap: Option<Gap>,
+    /// The records of the last fetch that remain to be decoded and filtered.
+    backlog: Option<Box<FetchedRecords>>,
+}
+
+impl PartitionFeed {
     /// Fetches the records after `position`, which must be where the previous result ended.
     pub(crate) async fn fetch(
         &mut self,
         position: Position,
     ) -> Result<FetchedRecords, ReadFailure> {
+        if self.until.is_some_and(|until| position.offset >= until) {
+            return std::future::pending().await;
+        }
+
         let fetched = match self.backlog.take() {
             Some(backlog) => *backlog,
             None => {
-                let fetched = self.fetch_raw(position).await?;
+                let mut fetched = self.fetch_raw(position).await?;
+                let FetchedRecords {
+                    records, skipped, ..
+                } = &mut fetched;
+                records.retain(|record| self.selection.passes_key(record, skipped));
+
+                let needs_filter = self.selection.filter.is_some() && !records.is_empty();
                 let registry = self.source.caller.registry();
-                if !registry.await_schemas(&fetched.records).await {
+                if !registry.await_schemas(&fetched.records).await && !needs_filter {
                     return Ok(fetched);
                 }
                 fetched
@@ -219,30 +255,37 @@ impl PartitionFeed {
         Box::pin(self.decode(fetched)).await
     }
 
-    /// Decodes the first records of a fetch and returns them. The others become the backlog.
+    /// Decodes the first records of a fetch and returns those that match the filter. The later ones become the backlog.
     async fn decode(&mut self, mut fetched: FetchedRecords) -> Result<FetchedRecords, ReadFailure> {
-        let result = decode_slice(&self.source.caller, fetched.records).await;
-        let (mut records, decoded) =
-            result.map_err(|problem| self.source.failure(problem, None))?;
-        if decoded.fields.len() == records.len() {
-            return Ok(FetchedRecords {
-                records,
-                decoded,
-                ..fetched
-            });
-        }
+        let source = &self.source;
+        let slice = decode_slice(
+            &source.caller,
+            &self.selection,
+            source.id.partition,
+            std::mem::take(&mut fetched.records),
+            std::mem::take(&mut fetched.skipped),
+        );
+        let slice = slice
+            .await
+            .map_err(|problem| source.failure(problem, None))?;
 
-        let slice = FetchedRecords {
-            end: records[decoded.fields.len()].offset,
-            records: records.drain(..decoded.fields.len()).collect(),
-            decoded,
+        let result = FetchedRecords {
+            records: slice.records,
+            skipped: slice.skipped,
+            decoded: slice.decoded,
+            end: slice
+                .rest
+                .front()
+                .map_or(fetched.end, |record| record.offset),
             high_watermark: fetched.high_watermark,
             history: fetched.history.clone(),
             _permits: Arc::clone(&fetched._permits),
         };
-        fetched.records = records;
-        self.backlog = Some(Box::new(fetched));
-        Ok(slice)
+        if !slice.rest.is_empty() {
+            fetched.records = slice.rest;
+            self.backlog = Some(Box::new(fetched));
+        }
+        Ok(result)
     }
 
     async fn fetch_raw(&mut self, position: Position) -> Result<FetchedRecords, ReadFailure> {
@@ -281,11 +324,16 @@ impl PartitionFeed {
             end = gap.from;
             self.gap = Some(gap);
         }
+        if let Some(until) = self.until {
+            records.retain(|record| record.offset < until);
+            end = end.min(until);
+        }
         Ok(FetchedRecords {
             records,
+            skipped: SkippedRecords::default(),
             decoded: DecodedFields::default(),
             end,
-            high_watermark: response.high_watermark,
+            high_watermark: self.until.unwrap_or(response.high_watermark),
             history,
             _permits: response.permits,
         })

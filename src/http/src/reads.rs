@@ -1,5 +1,9 @@
 //! The request for a page of records or an event stream, and the memory of its response.
 
+pub(crate) mod encoding;
+pub(crate) mod last;
+pub(crate) mod selection;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,15 +12,18 @@ use quorate_auth::Operation;
 use quorate_gateway::{Caller, Start};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
+use quorate_record::partition_for_key;
 use quorate_types::{ErrorCode, Isolation, Offset, PartitionId, Timestamp, TopicPartition};
 
 use crate::cursor::{Cursor, MAX_PARTITIONS, topic_tag};
 use crate::gaps::LogHistory;
 use crate::parameters::Parameters;
 use crate::problem::Problem;
+use crate::reads::encoding::ValueEncoding;
+use crate::reads::selection::Selection;
 use crate::topics::find_topic;
 
-const MAX_LIMIT: usize = 10_000;
+pub(crate) const MAX_LIMIT: usize = 10_000;
 const MAX_WAIT_MS: u64 = 30_000;
 /// How long a request waits for the leaders of its partitions.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +31,12 @@ pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// An authorized and validated `GET /v1/topics/{topic}/records`.
 pub(crate) struct ReadRequest {
     pub(crate) topic: Topic,
+    /// The parameter `partition`, or else the partition of the selected key.
     pub(crate) partition: Option<PartitionId>,
+    pub(crate) selection: Selection,
+    /// The number of selected records before the end at which to start. It is `None` if there is a cursor.
+    pub(crate) last: Option<usize>,
+    pub(crate) encoding: ValueEncoding,
     pub(crate) start: Option<Start>,
     pub(crate) cursor: Option<Cursor>,
     pub(crate) isolation: Isolation,
@@ -68,6 +80,12 @@ impl ReadRequest {
         let limit = parameters.number("limit", 1..=MAX_LIMIT)?;
         let wait =
             Duration::from_millis(parameters.number("wait_ms", 0..=MAX_WAIT_MS)?.unwrap_or(0));
+        let mut last = parameters.number("last", 1..=MAX_LIMIT)?;
+        if cursor.is_some() {
+            last = None;
+        }
+        let encoding = ValueEncoding::parse(&mut parameters)?;
+        let selection = Selection::parse(caller, &mut parameters).await?;
         parameters.finish()?;
 
         // The request may come from a node whose image is newer than this one's.
@@ -89,6 +107,13 @@ impl ReadRequest {
             );
             return Err(Problem::new(ErrorCode::InconsistentTopicId, message));
         }
+        let by_key = || {
+            Some(partition_for_key(
+                selection.key.as_deref()?,
+                topic.partitions,
+            ))
+        };
+        let partition = partition.or_else(by_key);
         if let Some(partition) = partition {
             caller
                 .topics()
@@ -98,6 +123,9 @@ impl ReadRequest {
         Ok(Self {
             topic,
             partition,
+            selection,
+            last,
+            encoding,
             start,
             cursor,
             isolation,
@@ -112,9 +140,9 @@ impl ReadRequest {
             (Some(partition), Some(cursor))
                 if cursor.first_partition != partition || cursor.positions.len() > 1 =>
             {
-                return Err(Problem::invalid(
-                    "the cursor belongs to a read of other partitions",
-                ));
+                return Err(Problem::invalid(format!(
+                    "the cursor belongs to a read of other partitions than {partition}"
+                )));
             }
             (None, Some(cursor)) if cursor.first_partition != PartitionId::ZERO => {
                 return Err(Problem::invalid(format!(

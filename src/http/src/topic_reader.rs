@@ -12,24 +12,32 @@ use quorate_broker::Holder;
 use quorate_gateway::{
     Caller, READ_PERMITS, ReadOptions, Start, StreamReaders, Waiting, fetch_error,
 };
-use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_record::record_as_json;
-use quorate_types::{Isolation, Offset, TopicPartition};
+use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cursor::{Cursor, MAX_PARTITIONS, Position, topic_tag};
-use crate::partition_feed::{FeedSource, FetchedRecords, PartitionFeed, ReadFailure};
+use crate::partition_feed::{FeedSource, Feeds, FetchedRecords, PartitionFeed, ReadFailure};
 use crate::problem::Problem;
+use crate::reads::encoding::ValueEncoding;
+use crate::reads::last::BackwardSearch;
 use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable};
 
 /// How long the records of some partitions wait for those of the others.
 pub(crate) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 /// The number of partitions whose start is looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 4;
-/// An upper bound for the JSON of a record without its topic and content, and of a header without its content.
-const RECORD_JSON_BYTES: usize = 192;
-const HEADER_JSON_BYTES: usize = 40;
+/// How long the search for the last records may take.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The two forms of a read, which differ in their default start and in their end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    /// Starts at the earliest record. With `last`, it ends where the search for those records began.
+    Page,
+    /// Starts at the latest offset, and never ends.
+    Stream,
+}
 
 /// A fetch whose records have not all been taken.
 struct ReadyFetch {
@@ -39,10 +47,10 @@ struct ReadyFetch {
 
 pub(crate) struct TopicReader {
     caller: Caller,
-    topic: Topic,
+    feeds: Feeds,
+    encoding: ValueEncoding,
     isolation: Isolation,
     reads_all_partitions: bool,
-    readers: StreamReaders,
     pending: FuturesUnordered<BoxFuture<'static, Result<ReadyFetch, ReadFailure>>>,
     ready: Vec<ReadyFetch>,
     /// For each partition whose next fetch may have records, how long the others wait for it. Without that wait, the
@@ -55,16 +63,20 @@ pub(crate) struct TopicReader {
     pub(crate) cursor: Cursor,
     /// Set when the cursor has passed offsets without records.
     pub(crate) has_skipped: bool,
+    /// The size of the records that were read but not selected.
+    pub(crate) skipped_bytes: usize,
+    /// Describes a record that the filter could not decode.
+    pub(crate) warning: Option<String>,
     /// For each partition whose leader has responded, the offset at which reads end.
     pub(crate) high_watermarks: Vec<Option<Offset>>,
 }
 
 impl TopicReader {
-    /// Finds the start offsets. Without `start` or a cursor, the request starts at `default`.
+    /// Finds the start offsets.
     pub(crate) async fn open(
         caller: &Caller,
         request: &ReadRequest,
-        default: Start,
+        kind: ReadKind,
     ) -> Result<Self, Problem> {
         let (first_partition, count) = request.partitions()?;
         let cursor = request.cursor.clone().unwrap_or(Cursor {
@@ -80,35 +92,80 @@ impl TopicReader {
         };
         let mut reader = Self {
             caller: caller.clone(),
-            topic: request.topic.clone(),
+            feeds: Feeds {
+                readers: StreamReaders::new(caller, options),
+                topic: request.topic.clone(),
+                selection: request.selection.clone(),
+            },
+            encoding: request.encoding,
             isolation: request.isolation,
             reads_all_partitions: request.partition.is_none(),
-            readers: StreamReaders::new(caller, options),
             pending: FuturesUnordered::new(),
             ready: Vec::new(),
             awaited_until: Vec::new(),
             records_left: 0,
             cursor,
             has_skipped: false,
+            skipped_bytes: 0,
+            warning: None,
             high_watermarks: Vec::new(),
         };
 
         if request.cursor.is_none() {
+            let default = match (kind, request.last) {
+                (ReadKind::Stream, None) => Start::Latest,
+                _ => Start::Earliest,
+            };
             let start = request.start.unwrap_or(default);
-            let lookups: Vec<_> = (0..count)
-                .map(|index| reader.find_start(index, start))
-                .collect();
-            let lookups = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS);
-            reader.cursor.positions = lookups.try_collect().await?;
+            reader.cursor.positions = reader.find_starts(count, start).await?;
         }
-        reader.start_partitions(count);
+
+        let mut ends = Vec::new();
+        if let Some(last) = request.last {
+            ends = Box::pin(reader.move_to_last(last)).await?;
+        }
+        reader.start_partitions(count, if kind == ReadKind::Page { &ends } else { &[] });
         Ok(reader)
+    }
+
+    /// Moves the cursor forward to the last `count` selected records. Returns the ends of the partitions.
+    async fn move_to_last(&mut self, count: usize) -> Result<Vec<Position>, Problem> {
+        let lookup = self.find_starts(self.cursor.positions.len(), Start::Latest);
+        let ends = lookup.await?;
+        let sources = (0..ends.len()).map(|index| self.source(index));
+        let tails: Vec<_> = sources.zip(ends.iter().copied()).collect();
+
+        let mut search = BackwardSearch::new(&self.feeds, &self.cursor, count);
+        let Ok(starts) = timeout(SEARCH_TIMEOUT, search.run(tails)).await else {
+            let message = format!(
+                "the last records were not found within {SEARCH_TIMEOUT:?}, because a leader, the object store or a \
+                 quota delayed the search; try again"
+            );
+            return Err(Problem::new(ErrorCode::LeaderNotAvailable, message));
+        };
+        self.warning = search.warning;
+        self.cursor.positions = starts?;
+        Ok(ends)
+    }
+
+    fn find_starts(
+        &self,
+        count: usize,
+        start: Start,
+    ) -> BoxFuture<'static, Result<Vec<Position>, Problem>> {
+        let lookups: Vec<_> = (0..count)
+            .map(|index| self.find_start(index, start))
+            .collect();
+        stream::iter(lookups)
+            .buffered(CONCURRENT_LOOKUPS)
+            .try_collect()
+            .boxed()
     }
 
     fn source(&self, index: usize) -> FeedSource {
         FeedSource {
             caller: self.caller.clone(),
-            id: TopicPartition::new(self.topic.id, self.cursor.partition(index)),
+            id: TopicPartition::new(self.feeds.topic.id, self.cursor.partition(index)),
             index,
         }
     }
@@ -119,7 +176,8 @@ impl TopicReader {
         start: Start,
     ) -> BoxFuture<'static, Result<Position, Problem>> {
         let source = self.source(index);
-        let mut reader = self.readers.reader(&self.topic, source.id.partition, start);
+        let Feeds { readers, topic, .. } = &self.feeds;
+        let mut reader = readers.reader(topic, source.id.partition, start);
         Box::pin(async move {
             // An offset must not get the epoch of an election that followed its lookup, so the history comes first.
             let history = source.history();
@@ -138,8 +196,8 @@ impl TopicReader {
     }
 
     /// Starts reading those of the first `count` partitions that are not being read yet. A partition that the cursor lacks
-    /// was added later, so the reader is owed all of its records.
-    fn start_partitions(&mut self, count: usize) {
+    /// was added later, so the reader is owed all of its records. A partition that has an entry in `ends` is read only up to it.
+    fn start_partitions(&mut self, count: usize, ends: &[Position]) {
         for index in self.cursor.positions.len()..count {
             let origin = self.source(index).history().origin();
             self.cursor.positions.push(origin);
@@ -153,15 +211,17 @@ impl TopicReader {
         let image = self.caller.metadata();
         for index in indexes {
             let source = self.source(index);
+            let until = ends.get(index).map(|end| end.offset);
+            self.high_watermarks[index] = until;
             if image
                 .partition(&source.id)
                 .is_some_and(|registration| registration.leader.is_some())
+                && !self.is_at_end(index)
             {
                 self.awaited_until[index] = Some(Instant::now() + STRAGGLER_WAIT);
             }
-            let start = Start::Offset(self.cursor.positions[index].offset, None);
-            let reader = self.readers.reader(&self.topic, source.id.partition, start);
-            self.fetch_next(PartitionFeed::new(source, reader));
+            let start = self.cursor.positions[index].offset;
+            self.fetch_next(self.feeds.open(source, start, until));
         }
     }
 
@@ -178,7 +238,7 @@ impl TopicReader {
         let count = self
             .caller
             .metadata()
-            .topic(self.topic.id)
+            .topic(self.feeds.topic.id)
             .map_or(0, |topic| topic.partitions as usize);
         if !self.reads_all_partitions || count <= self.cursor.positions.len() {
             return Ok(());
@@ -188,7 +248,7 @@ impl TopicReader {
                 "the topic now has more than {MAX_PARTITIONS} partitions; specify the partition"
             )));
         }
-        self.start_partitions(count);
+        self.start_partitions(count, &[]);
         Ok(())
     }
 
@@ -257,13 +317,21 @@ impl TopicReader {
         (*deadline > Instant::now()).then_some(*deadline)
     }
 
-    fn receive(&mut self, fetch: ReadyFetch) {
+    fn receive(&mut self, mut fetch: ReadyFetch) {
         let index = fetch.feed.source.index;
+        let skipped = std::mem::take(&mut fetch.fetched.skipped);
+        self.skipped_bytes += skipped.bytes;
+        self.warning = self.warning.take().or(skipped.warning);
         self.high_watermarks[index] = Some(fetch.fetched.high_watermark);
+
         if fetch.fetched.records.is_empty() {
             self.has_skipped |= fetch.fetched.end > self.cursor.positions[index].offset;
             self.finish(fetch);
-            if self.is_at_end(index) {
+            // A partition whose records were skipped has had its turn. Nothing waits for the rest of its scan.
+            if skipped.bytes > 0 && self.ready.is_empty() {
+                self.cursor.turn = (index + 1) % self.cursor.positions.len();
+            }
+            if skipped.bytes > 0 || self.is_at_end(index) {
                 self.awaited_until[index] = None;
             }
         } else {
@@ -297,20 +365,10 @@ impl TopicReader {
     pub(crate) fn next_size(&self) -> Option<usize> {
         let fetched = &self.ready[self.next_fetch()?].fetched;
         let record = fetched.records.front()?;
-        let headers = record.headers.iter();
-        let headers = headers.map(|header| {
-            let mut name_size = HEADER_JSON_BYTES + json_size(Some(header.key.as_bytes()));
-            // A name that is not UTF-8 is also written in base64.
-            if header.key.contains(char::REPLACEMENT_CHARACTER) {
-                name_size *= 2;
-            }
-            name_size + json_size(header.value.as_deref())
-        });
-        let content = json_size(record.key.as_deref())
-            + json_size(record.value.as_deref())
-            + fetched.decoded.fields.front().map_or(0, String::len)
-            + headers.sum::<usize>();
-        Some(RECORD_JSON_BYTES + self.topic.name.as_str().len() + content)
+        let size = self
+            .encoding
+            .max_size(self.feeds.topic.name.as_str(), record);
+        Some(size + fetched.decoded.fields.front().map_or(0, String::len))
     }
 
     /// Appends the next record as one line of JSON, and moves the cursor past it. Does nothing if no record is ready.
@@ -326,17 +384,13 @@ impl TopicReader {
             .expect("a fetch without records is not ready");
 
         let partition = self.cursor.partition(index).get();
-        let json = record_as_json(self.topic.name.as_str(), partition, &record);
-        serde_json::to_writer(&mut *out, &json).expect("writing to memory cannot fail");
-        if let Some(fields) = fetched.decoded.fields.pop_front() {
-            // They go before the closing brace.
-            out.pop();
-            out.extend(fields.as_bytes());
-            out.push(b'}');
-        }
-
         let position = &mut self.cursor.positions[index];
         *position = fetched.history.advance(*position, record.offset.next());
+
+        let topic = self.feeds.topic.name.as_str();
+        let fields = fetched.decoded.fields.pop_front().unwrap_or_default();
+        self.encoding.write(out, topic, partition, record, &fields);
+
         self.cursor.turn = (index + 1) % self.cursor.positions.len();
         self.records_left -= 1;
         if fetched.records.is_empty() {
@@ -370,14 +424,4 @@ impl TopicReader {
             .await
             .map_err(|error| fetch_error(&error))?)
     }
-}
-
-/// An upper bound for bytes as a JSON string, with escapes or in base64.
-fn json_size(bytes: Option<&[u8]>) -> usize {
-    let bytes = bytes.unwrap_or_default();
-    let escapes = bytes
-        .iter()
-        .filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\'))
-        .count();
-    (bytes.len() + 5 * escapes).max(bytes.len().div_ceil(3) * 4)
 }

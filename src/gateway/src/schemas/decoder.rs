@@ -101,10 +101,11 @@ impl RecordDecoder {
     }
 
     /// The fields that a record's JSON object gets for the parts that can be decoded, each after a comma, such as
-    /// `,"value_schema_id":1,"value_json":{"total":5}`. A part with more than 4 MiB of JSON gets none. This blocks.
+    /// `,"value_schema_id":1,"value_json":{"total":5}`. A part with more than 4 MiB of JSON gets none. The value's fields come
+    /// first. This blocks.
     pub fn json_fields(&mut self, record: &Record) -> String {
         let mut fields = String::new();
-        for part in [RecordPart::Key, RecordPart::Value] {
+        for part in [RecordPart::Value, RecordPart::Key] {
             if let Some(Ok(DecodedPart { id, message, json })) = self.decode(record, part)
                 && json.len() <= MAX_FIELD_BYTES
             {

@@ -27,12 +27,12 @@ impl Page {
 
 /// The versions that a listing shows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Selection {
+enum SchemaSelection {
     In(VersionScope),
     OnlyDeleted,
 }
 
-impl Selection {
+impl SchemaSelection {
     fn scope(self) -> VersionScope {
         match self {
             Self::In(scope) => scope,
@@ -87,11 +87,11 @@ impl RegistryRequest<'_> {
         })
     }
 
-    fn selection(&mut self) -> Selection {
+    fn selection(&mut self) -> SchemaSelection {
         if self.flag("deletedOnly") {
-            Selection::OnlyDeleted
+            SchemaSelection::OnlyDeleted
         } else {
-            Selection::In(self.scope())
+            SchemaSelection::In(self.scope())
         }
     }
 
@@ -185,9 +185,9 @@ impl RegistryRequest<'_> {
                 .next_back()
                 .is_some();
             match selection {
-                Selection::In(VersionScope::Live) => is_live,
-                Selection::In(VersionScope::All) => !subject.versions.is_empty(),
-                Selection::OnlyDeleted => !is_live && !subject.versions.is_empty(),
+                SchemaSelection::In(VersionScope::Live) => is_live,
+                SchemaSelection::In(VersionScope::All) => !subject.versions.is_empty(),
+                SchemaSelection::OnlyDeleted => !is_live && !subject.versions.is_empty(),
             }
         };
         self.list(move |caller| {

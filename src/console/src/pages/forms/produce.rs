@@ -16,7 +16,7 @@ use self::encoding::Encoding;
 use super::{Change, find, post, static_page, topic_fields};
 use crate::address::PageUrl;
 use crate::console::Console;
-use crate::decoding::DecodedRecord;
+use crate::decoding::decode_record;
 use crate::form::{Form, FormError};
 use crate::format::indented;
 use crate::layout::{Page, Tab};
@@ -186,7 +186,7 @@ struct Encodings {
 
 /// Replaces the parts of a record to copy that have a schema with their JSON, unless that is too large for the form.
 async fn decode_for_editing(caller: &Caller, record: &mut Record) -> Encodings {
-    let decoded = DecodedRecord::load(caller, record).await;
+    let decoded = decode_record(caller, record).await;
     let mut encodings = Encodings::default();
     for (part, bytes, encoding) in [
         (RecordPart::Key, &mut record.key, &mut encodings.key),

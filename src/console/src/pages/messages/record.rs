@@ -11,7 +11,7 @@ use quorate_types::{Offset, PartitionId, RecordPart};
 
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
-use crate::decoding::DecodedRecord;
+use crate::decoding::decode_record;
 use crate::format::{indented, size, time, with_code};
 use crate::pages::registry::schema_link;
 use crate::records::{ReadError, pick, read_batch};
@@ -122,7 +122,7 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
     };
 
     let value = record.value.as_deref();
-    let decoded = DecodedRecord::load(console.caller(), &record).await;
+    let decoded = decode_record(console.caller(), &record).await;
     let mut views = value.map(views).unwrap_or_default();
     if let Some(value) = decoded.part(RecordPart::Value) {
         // With its schema in a header, the value itself can be JSON.
