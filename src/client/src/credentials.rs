@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_auth::Login;
+use quorate_auth::{Login, Secret};
 use quorate_net::Transport;
 use quorate_net::tls::{ClientFolder, NodeTls};
 use quorate_types::{ClusterId, Endpoint};
@@ -50,6 +50,23 @@ impl Credentials {
     pub fn from_folder(folder: &Path) -> Result<Self, ClientError> {
         let folder =
             ClientFolder::open(folder).map_err(|error| ClientError::Invalid(error.to_string()))?;
+        Ok(Self {
+            transport: Transport::Client(folder),
+            delegation: None,
+        })
+    }
+
+    /// Logs in with a password over TLS. It trusts the `ca.crt` in the directory `trusted`, or else the system's CAs.
+    ///
+    /// # Errors
+    /// As for [`Self::from_folder`].
+    pub fn with_password(
+        trusted: Option<&Path>,
+        user: &str,
+        password: &Secret,
+    ) -> Result<Self, ClientError> {
+        let folder = ClientFolder::with_password(trusted, user, password)
+            .map_err(|error| ClientError::Invalid(error.to_string()))?;
         Ok(Self {
             transport: Transport::Client(folder),
             delegation: None,

@@ -17,9 +17,10 @@ use crate::{derived, kafka_names, store_location};
 
 const PREFIX: &str = "QUORATE_";
 /// Environment variables that have the prefix but are not node settings. Other commands or the compose file use them.
-const OTHER_VARIABLES: [&str; 12] = [
+const OTHER_VARIABLES: [&str; 13] = [
     "QUORATE_BOOTSTRAP",
     "QUORATE_OUTPUT",
+    "QUORATE_PASSWORD",
     "QUORATE_CONFIG",
     "QUORATE_IMAGE",
     "QUORATE_PUBLISH",

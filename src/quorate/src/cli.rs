@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::builder::Resettable;
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -261,12 +261,18 @@ pub fn command() -> clap::Command {
         ("healthcheck", &["tls-dir", "watch"]),
         ("top", &["output", "watch"]),
     ] {
-        for flag in flags {
+        // A command that contacts no node with credentials has no use for --user either.
+        let is_anonymous = flags.contains(&"bootstrap") || flags.contains(&"tls-dir");
+        for flag in flags.iter().chain(is_anonymous.then_some(&"login-user")) {
             if let Some(arg) = find(&root, flag) {
                 root = root.mut_subcommand(name, |command| command.arg(arg.hide(true)));
             }
         }
     }
+
+    // In `quota`, --user names the subject of a quota. The user who logs in precedes the command.
+    let login = find(&root, "login-user").map(|arg| arg.long("login-user").hide(true));
+    root = root.mut_subcommand("quota", |quota| quota.args(login));
 
     // `dev` itself starts a cluster. Its subcommands, such as `dev kill`, select a running cluster with these flags.
     let bootstrap = find(&root, "bootstrap");
@@ -287,16 +293,27 @@ fn find(command: &clap::Command, id: &str) -> Option<Arg> {
     arguments.find(|arg| arg.get_id() == id).cloned()
 }
 
-/// Adds a tip to the error for a command that other tools have, but that has a different name here. clap itself
-/// suggests only commands with a similar spelling.
+/// Adds a tip to the error for a command or a flag that other tools have, but that has a different name here. clap
+/// itself suggests only names with a similar spelling.
 fn with_command_tip(mut error: clap::Error) -> clap::Error {
-    let name = match error.get(ContextKind::InvalidSubcommand) {
+    let context = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        _ => ContextKind::InvalidSubcommand,
+    };
+    let name = match error.get(context) {
         Some(ContextValue::String(name)) => name.as_str(),
         _ => "",
     };
     let tip: &'static str = match name {
-        "status" | "health" => "to see the cluster's health, run `quorate cluster status`",
+        "status" | "health" | "info" => "to see the cluster's health, run `quorate cluster status`",
         "node" | "nodes" => "to list the nodes, run `quorate broker list` (a broker is a node)",
+        "consume" => "to read records, run `quorate consume TOPIC`",
+        "produce" => "to write records, run `quorate produce TOPIC`",
+        "seek" => "to move a group's offsets, run `quorate group reset-offsets GROUP`",
+        "version" => "to see the version, run `quorate --version`",
+        "--brokers" | "--broker-list" | "--bootstrap-server" => {
+            "to select the nodes, use `--bootstrap HOST:PORT` with their gRPC port, 7070 by default"
+        }
         _ => return error,
     };
 
@@ -413,6 +430,12 @@ mod tests {
         for (line, tip) in [
             ("status", "`quorate cluster status`"),
             ("node list", "`quorate broker list`"),
+            ("topic consume t", "`quorate consume TOPIC`"),
+            ("topic produce t", "`quorate produce TOPIC`"),
+            ("cluster info", "`quorate cluster status`"),
+            ("group seek g", "`quorate group reset-offsets GROUP`"),
+            ("version", "`quorate --version`"),
+            ("topic list --brokers a:1", "`--bootstrap HOST:PORT`"),
         ] {
             let message = typed(line).unwrap_err();
             assert!(message.contains(tip), "{message}");

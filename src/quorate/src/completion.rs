@@ -127,6 +127,7 @@ fn candidates(
     let global = Global {
         cluster: None,
         tls_dir: None,
+        login: None,
         watch: None,
         bootstrap: bootstrap_addresses(&mut std::env::args()),
         output: OutputFormat::Text,

@@ -7,6 +7,8 @@ use clap::{Args, ValueEnum};
 use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_types::{Endpoint, parse_duration};
 
+use crate::login::UserLogin;
+
 pub const COMMON_HEADING: &str = "Common options";
 
 /// Flags of every command.
@@ -35,6 +37,12 @@ pub struct Global {
     /// certificate or a user name and password [env: QUORATE_TLS_DIR]
     #[arg(long, id = "tls-dir", global = true, help_heading = COMMON_HEADING, env = "QUORATE_TLS_DIR", hide_env = true, value_name = "DIR")]
     pub tls_dir: Option<String>,
+
+    /// Connect with TLS and log in as this user; the password is taken from QUORATE_PASSWORD or
+    /// prompted for, and --tls-dir then supplies only ca.crt
+    #[arg(long = "user", id = "login-user", global = true, help_heading = COMMON_HEADING, value_name = "NAME[:PASSWORD]")]
+    pub login: Option<UserLogin>,
+
     /// Repeat a list, describe or status command at this interval [default: 2s]
     #[arg(
         long,
@@ -73,14 +81,20 @@ impl Global {
             .map(Path::new)
     }
 
-    /// Creates a client for these nodes, with the credentials from --tls-dir.
+    /// Creates a client for these nodes, with the credentials from --tls-dir and --user.
     pub fn client_of(
         &self,
         nodes: Vec<Endpoint>,
         options: ClientOptions,
     ) -> Result<Client, ClientError> {
-        let credentials = self.tls_dir().map(Credentials::from_folder).transpose()?;
-        Client::with_credentials(nodes, options, credentials.unwrap_or_default())
+        let credentials = match (&self.login, self.tls_dir()) {
+            (Some(login), trusted) => {
+                Credentials::with_password(trusted, &login.name, &login.password)?
+            }
+            (None, Some(directory)) => Credentials::from_folder(directory)?,
+            (None, None) => Credentials::default(),
+        };
+        Client::with_credentials(nodes, options, credentials)
     }
 
     /// The bootstrap addresses, or the default address of a node if none was given.

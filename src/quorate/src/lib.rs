@@ -12,6 +12,7 @@ mod dev;
 mod failure;
 mod global_args;
 mod logging;
+mod login;
 mod named_clusters;
 mod output;
 mod parse;
@@ -134,6 +135,9 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         return output::watch::run(&command, interval).await;
     }
     named_clusters::resolve(&mut global)?;
+    if let Some(login) = &mut global.login {
+        login.complete()?;
+    }
 
     match command {
         Command::Dev(args) => dev::run(&global, args).await,

@@ -3,8 +3,15 @@
 use std::time::Duration;
 
 use quorate_config::convert_units;
+use quorate_gateway::{Alphabet, NamePattern};
 use quorate_record::{Filter, FilterError};
 use quorate_types::{InvalidValue, Offset, Timestamp};
+
+use crate::failure::Failure;
+
+/// For users who expect a shell's wildcards or a search for a substring.
+pub const PATTERN_HINT: &str =
+    "a pattern is a regular expression that matches the whole name, such as 'orders.*'";
 
 /// Where a consumer starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +63,13 @@ pub fn time(text: &str) -> Result<Timestamp, InvalidValue> {
 
 pub fn filter(text: &str) -> Result<Filter, FilterError> {
     Filter::parse(text, Timestamp::now())
+}
+
+/// Compiles a pattern for topic names, which has the syntax of a consumer's subscription.
+pub fn topic_pattern(text: &str) -> Result<NamePattern, Failure> {
+    NamePattern::new(text, Alphabet::Ascii).map_err(|error| {
+        Failure::usage(format!("cannot use the pattern {text}"), error.message).hint(PATTERN_HINT)
+    })
 }
 
 /// Rejects `--data-dir`, with a message that says how to pass the directory.

@@ -405,6 +405,9 @@ async fn settings_are_set_before_a_group_exists_and_remain_after_it() {
         rows.any(|row| row.eq([KEY, "6000", "group"])),
         "{described}"
     );
+    assert!(!described.contains("default"), "{described}");
+    let first_section = described.split("\n\n").nth(1).unwrap();
+    assert!(first_section.starts_with("lag: "), "{described}");
 
     shell.succeeds(&["group", "delete", GROUP]).await;
     assert_eq!(shell.json(&["group", "settings"]).await, listed);

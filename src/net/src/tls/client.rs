@@ -24,7 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A client's credentials directory. Without `ca.crt`, the client trusts the system's CAs. Cheap to clone.
 #[derive(Clone)]
 pub struct ClientFolder {
-    path: PathBuf,
+    /// `None` if nothing is reloaded.
+    path: Option<PathBuf>,
     loaded: Arc<Mutex<LoadedFolder>>,
 }
 
@@ -97,20 +98,46 @@ impl LoadedFolder {
     }
 }
 
+fn read_directory(path: &Path, names: &[&'static str]) -> Result<Files, FolderError> {
+    if !path.is_dir() {
+        return Err(FolderError::new(path, "there is no such directory"));
+    }
+    Files::read(path, names)
+}
+
 impl ClientFolder {
     /// Reads a credentials directory.
     ///
     /// # Errors
     /// The directory does not exist, or one of its files cannot be used.
     pub fn open(path: &Path) -> Result<Self, FolderError> {
-        if !path.is_dir() {
-            return Err(FolderError::new(path, "there is no such directory"));
-        }
-
-        let loaded = LoadedFolder::parse(Files::read(path, &NAMES)?)?;
+        let loaded = LoadedFolder::parse(read_directory(path, &NAMES)?)?;
         Ok(Self {
-            path: path.to_owned(),
+            path: Some(path.to_owned()),
             loaded: Arc::new(Mutex::new(loaded)),
+        })
+    }
+
+    /// Logs in with a password. Of the directory `trusted`, only `ca.crt` is used, and it is not reloaded.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn with_password(
+        trusted: Option<&Path>,
+        user: &str,
+        password: &Secret,
+    ) -> Result<Self, FolderError> {
+        let mut files = match trusted {
+            Some(path) => read_directory(path, &[CA_FILE])?,
+            None => Files::default(),
+        };
+        files.insert(
+            LOGIN_FILE,
+            [user.as_bytes(), b":", password.expose()].concat(),
+        );
+        Ok(Self {
+            path: None,
+            loaded: Arc::new(Mutex::new(LoadedFolder::parse(files)?)),
         })
     }
 
@@ -120,7 +147,8 @@ impl ClientFolder {
         let mut loaded = self.loaded.lock();
         if loaded.checked.elapsed() >= CHECK_INTERVAL {
             loaded.checked = Instant::now();
-            if let Ok(files) = Files::read(&self.path, &NAMES)
+            if let Some(path) = &self.path
+                && let Ok(files) = Files::read(path, &NAMES)
                 && files != loaded.files
                 && !files.is_empty()
                 && let Ok(newer) = LoadedFolder::parse(files)

@@ -114,7 +114,7 @@ pub(crate) fn certificates(
 }
 
 /// A snapshot of some files in a directory. Comparing two snapshots shows whether any of the files has changed.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Files {
     folder: PathBuf,
     present: Vec<(&'static str, Vec<u8>)>,
@@ -130,6 +130,11 @@ impl Files {
             folder: folder.to_owned(),
             present,
         })
+    }
+
+    /// Adds a file that was not read from the directory.
+    pub(crate) fn insert(&mut self, name: &'static str, bytes: Vec<u8>) {
+        self.present.push((name, bytes));
     }
 
     pub(crate) fn is_empty(&self) -> bool {

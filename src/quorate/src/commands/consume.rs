@@ -33,7 +33,7 @@ use crate::commands::reading::{
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output;
-use crate::parse::Start;
+use crate::parse::{PATTERN_HINT, Start, topic_pattern};
 
 /// The maximum number of partitions whose offsets are looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
@@ -71,6 +71,21 @@ fn record_format(output: OutputFormat, args: &ConsumeArgs) -> Result<Format, Fai
         output::notice(warning);
     }
     Ok(format)
+}
+
+/// Lists the topics that match any of the patterns. Fails if there is none.
+async fn matching_topics(client: &Client, patterns: &[String]) -> Result<Vec<String>, Failure> {
+    let patterns = patterns.iter().map(|text| topic_pattern(text));
+    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
+    let response = client.list_topics().await;
+    let topics = response.map_err(|error| client_failure("cannot list topics", &error))?;
+
+    let mut names: Vec<String> = topics.into_iter().map(|topic| topic.name).collect();
+    names.retain(|name| patterns.iter().any(|pattern| pattern.is_match(name)));
+    if names.is_empty() {
+        return Err(Failure::new("cannot start reading", "no topic matches").hint(PATTERN_HINT));
+    }
+    Ok(names)
 }
 
 /// Lists the partitions to read.
@@ -156,7 +171,7 @@ async fn find_range_with_retries(
     }
 }
 
-pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, mut args: ConsumeArgs) -> Outcome {
     let format = record_format(global.output, &args)?;
     let has_position = args.group.is_some() || args.queue.is_some();
     if args.exit_at_end && args.start() == Start::End && !has_position {
@@ -167,6 +182,9 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
     }
 
     let client = client(global)?.with_isolation(args.isolation.into());
+    if args.regex {
+        args.topics = matching_topics(&client, &args.topics).await?;
+    }
     let needs_schemas = !args.raw && (format != Format::Raw || args.filter.is_some());
     let registry = needs_schemas.then(|| RegistryClient::for_cluster(&client));
     let decoder = &mut Decoder::new(registry, args.filter.clone());

@@ -174,16 +174,21 @@ fn print_description(description: &v1::DescribeGroupResponse) -> Outcome {
         output::line("partitions are assigned by the coordinator")?;
     }
     output::line("")?;
-    if description.settings.iter().any(|setting| setting.is_set) {
-        output::line(settings::table(&description.settings))?;
-        output::line("")?;
-    }
-    output::line(members_text(description))?;
-    output::line("")?;
     if !description.offsets.is_empty() {
         output::line(lag_by_topic(&description.offsets))?;
     }
-    output::line(partitions_text(description))
+    output::line(partitions_text(description))?;
+    output::line("")?;
+    output::line(members_text(description))?;
+
+    // `quorate group settings` also shows the defaults.
+    let mut overrides = description.settings.clone();
+    overrides.retain(|setting| setting.is_set);
+    if !overrides.is_empty() {
+        output::line("")?;
+        output::line(settings::table(&overrides))?;
+    }
+    Ok(())
 }
 
 fn is_queue(description: &v1::DescribeGroupResponse) -> bool {

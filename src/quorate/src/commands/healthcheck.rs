@@ -150,6 +150,7 @@ mod tests {
         let global = Global {
             cluster: None,
             tls_dir: None,
+            login: None,
             watch: None,
             bootstrap: vec![Endpoint {
                 host: "127.0.0.1".to_owned(),
@@ -207,6 +208,7 @@ mod tests {
         let global = Global {
             cluster: None,
             tls_dir: None,
+            login: None,
             watch: None,
             bootstrap: vec![Endpoint {
                 host: "127.0.0.1".to_owned(),

@@ -67,15 +67,7 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
                 .collect();
             output::json(&rows)
         }
-        OutputFormat::Text if why => {
-            for (number, state) in states.iter().enumerate() {
-                if number > 0 {
-                    output::line("")?;
-                }
-                output::line(explain(state))?;
-            }
-            Ok(())
-        }
+        OutputFormat::Text if why => output::line(explain(&states)),
         OutputFormat::Text => {
             output::line(partition_table(&states))?;
             match &states[..] {

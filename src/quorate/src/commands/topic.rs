@@ -8,19 +8,22 @@ use std::time::Duration;
 
 use futures::future::join;
 use quorate_config::TopicSettings;
+use quorate_gateway::NamePattern;
 use quorate_proto::v1;
 use quorate_types::words::duration;
-use quorate_types::{ByteSize, Offset, PartitionId, Timestamp};
+use quorate_types::{ByteSize, ErrorCode, Offset, PartitionId, Timestamp};
 use serde_json::{Value, json};
 
 use crate::client::{client, client_failure, notice_outage};
 use crate::commands::latest::Latest;
+use crate::commands::reading::refuse_duplicates;
 use crate::commands::topic::args::{AlterArgs, CreateArgs, DeleteRecordsArgs, TopicCommand};
 use crate::commands::topic::settings::{SettingsChange, settings_table, source};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::confirm::{confirm, records_of};
 use crate::output::{self, Column};
+use crate::parse::{PATTERN_HINT, topic_pattern};
 
 pub(crate) fn hex(id: &[u8]) -> String {
     id.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -29,8 +32,14 @@ pub(crate) fn hex(id: &[u8]) -> String {
 pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
     match command {
         TopicCommand::Create(args) => create(global, args).await,
-        TopicCommand::List { deleted: false } => list(global).await,
-        TopicCommand::List { deleted: true } => deleted::list(global).await,
+        TopicCommand::List { pattern, deleted } => {
+            let pattern = topic_pattern(pattern.as_deref().unwrap_or(".*"))?;
+            if deleted {
+                deleted::list(global, &pattern).await
+            } else {
+                list(global, &pattern).await
+            }
+        }
         TopicCommand::Describe { name, all, .. } => {
             let client = client(global)?;
             let response = client.describe_topic(&name).await;
@@ -79,21 +88,59 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
     }
 }
 
+/// Creates the topics one by one, and stops at the first that fails.
 async fn create(global: &Global, args: CreateArgs) -> Outcome {
-    let name = args.name;
+    refuse_duplicates("no topic was created", "topic", &args.names)?;
+    let client = client(global)?;
     let replicas = args.replication_factor.unwrap_or(0);
-    let config = args.config.iter().cloned().collect();
-    let topic = client(global)?
-        .create_topic(&name, args.partitions, replicas, config)
-        .await
-        .map_err(|error| client_failure(format!("topic {name} was not created"), &error))?;
-    for warning in no_effect_warnings(&topic, &args.config) {
-        output::notice(warning);
+
+    let mut objects = Vec::new();
+    for name in &args.names {
+        let config = args.config.iter().cloned().collect();
+        match client
+            .create_topic(name, args.partitions, replicas, config)
+            .await
+        {
+            Ok(topic) => {
+                for warning in no_effect_warnings(&topic, &args.config) {
+                    output::notice(warning);
+                }
+                match global.output {
+                    OutputFormat::Json => objects.push(as_json(&topic)),
+                    OutputFormat::Text => print_creation(&topic)?,
+                }
+            }
+            Err(error)
+                if args.if_not_exists && error.code() == Some(ErrorCode::TopicAlreadyExists) =>
+            {
+                if global.output == OutputFormat::Text {
+                    output::line(format!("topic {name} already exists"))?;
+                    continue;
+                }
+                let response = client.describe_topic(name).await;
+                let what = format!("cannot describe topic {name}");
+                objects.push(as_json(
+                    &response.map_err(|error| client_failure(what, &error))?,
+                ));
+            }
+            Err(error) => {
+                return Err(client_failure(
+                    format!("topic {name} was not created"),
+                    &error,
+                ));
+            }
+        }
     }
 
-    if global.output == OutputFormat::Json {
-        return output::json(&as_json(&topic));
+    match (global.output, &objects[..]) {
+        (OutputFormat::Text, _) => Ok(()),
+        (OutputFormat::Json, [object]) => output::json(object),
+        (OutputFormat::Json, _) => output::json(&objects),
     }
+}
+
+fn print_creation(topic: &v1::TopicDescription) -> Outcome {
+    let name = &topic.name;
     let count = topic.partitions.len() as u64;
     let replicas = topic
         .partitions
@@ -189,10 +236,15 @@ struct TopicRow {
     lag: String,
 }
 
-async fn list(global: &Global) -> Outcome {
+async fn list(global: &Global, pattern: &NamePattern) -> Outcome {
     let client = client(global)?;
     let (response, latest) = join(client.list_topics(), Latest::read(&client)).await;
-    let topics = response.map_err(|error| client_failure("cannot list topics", &error))?;
+    let mut topics = response.map_err(|error| client_failure("cannot list topics", &error))?;
+    let total = topics.len();
+    topics.retain(|topic| pattern.is_match(&topic.name));
+    if topics.is_empty() && total > 0 {
+        output::notice(format!("no topic matches; {PATTERN_HINT}"));
+    }
 
     if global.output == OutputFormat::Json {
         let row = |topic: &v1::TopicSummary| {

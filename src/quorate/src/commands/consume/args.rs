@@ -14,6 +14,7 @@ use crate::parse::{Start, filter, start};
     quorate consume demo --from 2026-01-31T12:00:00Z --max 100\n  \
     quorate consume demo --format '{partition}/{offset} {key}: {value}'\n  \
     quorate consume demo --last 10 --where 'status = paid and total > 400'\n  \
+    quorate consume --regex 'orders.*' --from 1h\n  \
     quorate consume demo --group readers\n  \
     quorate consume demo --queue workers\n\n\
     Filters (--where):\n  \
@@ -34,6 +35,7 @@ use crate::parse::{Start, filter, start};
     raw           the raw bytes of each value, without separators\n  \
     a template    text with the fields {topic} {partition} {offset} {key} {value} {headers}\n                \
     {timestamp} (RFC 3339) {timestamp_ms} and the escapes \\t \\n \\\\ {{ }};\n                \
+    {key:hex} {value:hex} {key:base64} and {value:base64} encode the stored bytes;\n                \
     a newline is added after each record\n\n\
     Schemas:\n\
     Templates and --where see a key or value as JSON if it was written with a schema in the \
@@ -56,6 +58,11 @@ pub struct ConsumeArgs {
     /// Topics to read
     #[arg(required = true, add = topics())]
     pub topics: Vec<String>,
+
+    /// Treat the topics as regular expressions, and read the topics whose whole names match when
+    /// the command starts
+    #[arg(short = 'r', long)]
+    pub regex: bool,
 
     /// Where to start: beginning, end, an offset or a time [default: end]
     #[arg(long, value_parser = start, value_name = "START")]

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use quorate_client::ConsumerRecords;
 use quorate_record::Record;
 use quorate_record::record_as_json;
@@ -42,6 +44,9 @@ pub(crate) enum Field {
     TimestampMs,
     Key,
     Value,
+    /// The stored bytes, even if they name a schema.
+    Hex(RecordPart),
+    Base64(RecordPart),
     Headers,
     DeliveryCount,
 }
@@ -277,6 +282,10 @@ fn field(name: &str) -> Result<Field, InvalidValue> {
         "timestamp_ms" => Field::TimestampMs,
         "key" => Field::Key,
         "value" => Field::Value,
+        "key:hex" => Field::Hex(RecordPart::Key),
+        "value:hex" => Field::Hex(RecordPart::Value),
+        "key:base64" => Field::Base64(RecordPart::Key),
+        "value:base64" => Field::Base64(RecordPart::Value),
         "headers" => Field::Headers,
         "delivery_count" => Field::DeliveryCount,
         _ => {
@@ -310,6 +319,14 @@ fn write_field(
         Field::TimestampMs => write!(out, "{}", record.timestamp.millis()),
         Field::Key => out.write_all(text(RecordPart::Key)),
         Field::Value => out.write_all(text(RecordPart::Value)),
+        Field::Hex(part) => match record.part(part) {
+            Some(bytes) => bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}")),
+            None => out.write_all(null.as_bytes()),
+        },
+        Field::Base64(part) => match record.part(part) {
+            Some(bytes) => out.write_all(STANDARD.encode(bytes).as_bytes()),
+            None => out.write_all(null.as_bytes()),
+        },
         Field::Headers => {
             for (index, header) in record.headers.iter().enumerate() {
                 if index > 0 {
@@ -364,6 +381,11 @@ mod tests {
             "t-2/7\tk=v {x}\n"
         );
         assert_eq!(shown("raw", b"v"), "v");
+        assert_eq!(
+            shown("{key:hex} {value:hex} {value:base64}", b"\x00\xff"),
+            "6b 00ff AP8=\n"
+        );
+        assert_eq!(shown_with("{value:hex}", "NULL", None), "NULL\n");
         assert_eq!(shown_with("{value}", "NULL", None), "NULL\n");
         assert_eq!(shown_with("{value}", "NULL", Some(b"")), "\n");
         assert!(Format::parse("{nothing}", "").is_err());

@@ -67,7 +67,8 @@ struct StepFailure {
 fn source_options(global: &Global, cluster: &str) -> Result<(Global, String), Failure> {
     let mut options = global.clone();
     if !cluster.contains(':') {
-        // The flag --tls-dir belongs to the standby.
+        // The flags --tls-dir and --user belong to the standby.
+        options.login = None;
         options.tls_dir = std::env::var("QUORATE_TLS_DIR").ok();
         named_clusters::select(&mut options, "--source-cluster", cluster)?;
         return Ok((options, format!("--cluster {cluster}")));

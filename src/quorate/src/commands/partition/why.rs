@@ -3,6 +3,8 @@
 //!
 //! A replica's `since` is the event that put its node into its current state.
 
+use std::collections::{BTreeMap, HashMap};
+
 use quorate_proto::v1;
 use quorate_types::Timestamp;
 
@@ -80,9 +82,9 @@ fn event_text(event: &v1::ClusterEvent) -> String {
     text.strip_prefix(&prefix).unwrap_or(text).to_owned()
 }
 
-/// Explains a partition's state in several lines.
-pub(crate) fn explain(state: &v1::PartitionState) -> String {
-    let mut lines = vec![state.summary.clone()];
+/// Returns the indented lines that follow a partition's summary.
+fn details(state: &v1::PartitionState) -> Vec<String> {
+    let mut lines = Vec::new();
     if let Some(epoch) = state.unclean_epoch {
         let loss = loss(state, epoch);
         lines.push(format!(
@@ -101,21 +103,88 @@ pub(crate) fn explain(state: &v1::PartitionState) -> String {
     let replicas = state.replicas.iter().filter(needs_explanation);
     lines.extend(replicas.map(|replica| format!("  {}", obstacle(replica))));
     lines.extend(state.advice.iter().map(|advice| format!("  {advice}")));
+    lines
+}
 
-    let columns: [Column<v1::ClusterEvent>; 3] = [
-        Column::words("TIME", |event| {
-            Timestamp::from_millis(event.time_ms).to_rfc3339()
-        }),
-        Column::words("EVENT", event_text),
-        Column::words("CAUSE", |event| event.cause.clone()),
-    ];
-    if state.history.is_empty() {
-        lines.push("  no events are recorded for this partition".to_owned());
-    } else {
-        let events = output::table(&columns, &state.history);
-        lines.extend(events.lines().map(|line| format!("  {line}")));
+/// An event, with the partitions in whose histories it appears.
+struct HistoryRow {
+    time: String,
+    text: String,
+    cause: String,
+    partitions: Vec<i32>,
+}
+
+/// Merges the histories of partitions in the order of the metadata log.
+fn history_rows(states: &[v1::PartitionState]) -> Vec<HistoryRow> {
+    let mut events = Vec::new();
+    for state in states {
+        let partition = description_of(state).partition;
+        events.extend(state.history.iter().map(|event| (partition, event)));
     }
-    lines.join("\n")
+    events.sort_by_key(|(_, event)| event.index);
+
+    let mut rows: Vec<HistoryRow> = Vec::new();
+    let mut row_numbers = HashMap::new();
+    for (partition, event) in events {
+        let key = (event.time_ms, event_text(event), &event.cause);
+        let number = *row_numbers.entry(key).or_insert_with(|| {
+            rows.push(HistoryRow {
+                time: Timestamp::from_millis(event.time_ms).to_rfc3339(),
+                text: event_text(event),
+                cause: event.cause.clone(),
+                partitions: Vec::new(),
+            });
+            rows.len() - 1
+        });
+        rows[number].partitions.push(partition);
+    }
+    rows
+}
+
+/// Explains the states of a topic's partitions. Details and events that several of them share appear once.
+pub(crate) fn explain(states: &[v1::PartitionState]) -> String {
+    let mut summaries_by_details: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
+    for state in states {
+        let summaries = summaries_by_details.entry(details(state)).or_default();
+        summaries.push(state.summary.clone());
+    }
+
+    let mut paragraphs = Vec::new();
+    for (details, summaries) in summaries_by_details {
+        paragraphs.push([summaries, details].concat().join("\n"));
+    }
+
+    let mut columns: Vec<Column<HistoryRow>> = vec![
+        Column::words("TIME", |row| row.time.clone()),
+        Column::words("EVENT", |row| row.text.clone()),
+        Column::words("CAUSE", |row| row.cause.clone()),
+    ];
+    if states.len() > 1 {
+        columns.insert(
+            1,
+            Column::words("PARTITIONS", |row| ranges(&row.partitions)),
+        );
+    }
+    let rows = history_rows(states);
+    paragraphs.push(if rows.is_empty() {
+        "no events are recorded".to_owned()
+    } else {
+        output::table(&columns, &rows)
+    });
+    paragraphs.join("\n\n")
+}
+
+/// Formats partition numbers as `0-3,7`.
+fn ranges(numbers: &[i32]) -> String {
+    let mut numbers = numbers.to_vec();
+    numbers.sort_unstable();
+    numbers.dedup();
+
+    let runs = numbers.chunk_by(|a, b| a + 1 == *b);
+    output::list(runs.map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => output::list(run),
+    }))
 }
 
 #[cfg(test)]
@@ -161,12 +230,25 @@ mod tests {
             ..v1::PartitionState::default()
         };
         assert_eq!(
-            explain(&state),
+            explain(std::slice::from_ref(&state)),
             "orders-3 is led by node 2 at epoch 7; node 1 is not in sync\n  \
              node 1 is fenced (since 1970-01-01T00:00:01.000Z): no heartbeat for 3012 ms\n  \
-             start node 1\n  \
-             TIME                      EVENT                             CAUSE\n  \
+             start node 1\n\n\
+             TIME                      EVENT                             CAUSE\n\
              1970-01-01T00:00:01.000Z  broker 2 leads at epoch 7, isr 2  node 1 was fenced"
         );
+
+        let states = [0, 1, 2, 5].map(|partition| v1::PartitionState {
+            partition: Some(v1::PartitionDescription {
+                partition,
+                ..description_of(&state)
+            }),
+            ..state.clone()
+        });
+        let text = explain(&states);
+        assert_eq!(text.matches("is led by").count(), 4, "{text}");
+        for shared in ["start node 1", "is fenced", "broker 2 leads", "  0-2,5  "] {
+            assert_eq!(text.matches(shared).count(), 1, "{text}");
+        }
     }
 }

@@ -1,10 +1,9 @@
 //! `quorate user`: manages SCRAM users. The keys are derived in this process, so no node ever sees a password (SEC-14).
 
 use std::fs;
-use std::io::{self, BufRead, IsTerminal};
+use std::io;
 use std::path::Path;
 
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use quorate_auth::{ScramKeys, ScramMechanism, Secret, draw_password};
 use quorate_client::LockoutCheck;
 use quorate_net::tls::{CA_FILE, LOGIN_FILE};
@@ -18,6 +17,7 @@ use crate::commands::security::client_files::{create_folder, write_file, write_k
 use crate::commands::security::{alter, describe, propose};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
+use crate::login::ask_for_password;
 use crate::output::{self, Column};
 
 pub(crate) async fn run(global: &Global, command: UserCommand) -> Outcome {
@@ -63,23 +63,6 @@ pub(crate) fn with_password(name: &str, password: &str) -> v1::UserPassword {
         keys: keys.iter().map(quorate_wire::keys_to_proto).collect(),
         is_super: false,
     }
-}
-
-/// Reads a line from standard input, with echo turned off if it is a terminal.
-fn ask_for_password() -> io::Result<String> {
-    let stdin = io::stdin();
-    let original_mode = stdin.is_terminal().then(|| tcgetattr(&stdin)).transpose()?;
-    if let Some(mut silent_mode) = original_mode.clone() {
-        output::notice("password:");
-        silent_mode.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(&stdin, SetArg::TCSANOW, &silent_mode)?;
-    }
-
-    let line = stdin.lock().lines().next().transpose();
-    original_mode
-        .map(|mode| tcsetattr(&stdin, SetArg::TCSANOW, &mode))
-        .transpose()?;
-    Ok(line?.unwrap_or_default())
 }
 
 fn read_password(file: &Path) -> io::Result<String> {

@@ -16,11 +16,15 @@ pub(crate) fn topic_settings() -> String {
 /// `quorate topic`.
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
-    /// Create a topic
+    /// Create one or more topics
     Create(CreateArgs),
-    /// List all topics
-    #[command(after_help = "Example:\n  quorate topic list --output json")]
+    /// List all topics, or those that match a pattern
+    #[command(
+        after_help = "Examples:\n  quorate topic list --output json\n  quorate topic list 'orders.*'"
+    )]
     List {
+        /// Regular expression that must match the whole name
+        pattern: Option<String>,
         /// List the deleted topics that can still be restored instead
         #[arg(long)]
         deleted: bool,
@@ -92,15 +96,21 @@ pub enum TopicCommand {
 /// `quorate topic create`.
 #[derive(Debug, Args)]
 #[command(after_help = format!(
-    "Example:\n  \
-     quorate topic create orders --partitions 6 --config min.insync.replicas=2\n\n\
+    "Examples:\n  \
+     quorate topic create orders --partitions 6 --config min.insync.replicas=2\n  \
+     quorate topic create payments refunds --if-not-exists\n\n\
      Durations and sizes are in milliseconds and bytes, unless they have a unit, as in \
      retention.ms=1h or retention.bytes=10GiB. The settings are: {}.",
     topic_settings()
 ))]
 pub struct CreateArgs {
-    /// Name of the topic; may contain a-z, A-Z, 0-9, '.', '_' and '-'
-    pub name: String,
+    /// Names of the topics; may contain a-z, A-Z, 0-9, '.', '_' and '-'
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+
+    /// Succeed if a topic exists already, and leave its partitions and settings unchanged
+    #[arg(long)]
+    pub if_not_exists: bool,
 
     #[command(flatten)]
     pub no_flag: NoTopicFlag,
@@ -116,11 +126,11 @@ pub struct CreateArgs {
     pub partitions: u32,
 
     /// Number of replicas per partition [default: 3, or the number of nodes if there are fewer]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short = 'r', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replication_factor: Option<u32>,
 
     /// A topic setting, using Kafka's setting name; can be repeated
-    #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
+    #[arg(short = 'c', long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 }
 
@@ -147,14 +157,14 @@ pub struct AlterArgs {
     pub partitions: Option<u32>,
 
     /// Change the number of replicas per partition; the cluster chooses the nodes
-    #[arg(long, value_name = "N", conflicts_with_all = ["config", "unset"])]
+    #[arg(short = 'r', long, value_name = "N", conflicts_with_all = ["config", "unset"])]
     pub replication_factor: Option<u32>,
 
     #[command(flatten)]
     pub options: MoveOptions,
 
     /// Change a setting, using Kafka's setting name; can be repeated
-    #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
+    #[arg(short = 'c', long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 
     /// Remove an override, so that the topic inherits the cluster's default; can be repeated

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::ClientError;
+use quorate_gateway::NamePattern;
 use quorate_proto::v1;
 use quorate_types::words::duration;
 use quorate_types::{ByteSize, ErrorCode, Timestamp};
@@ -74,9 +75,11 @@ pub(super) async fn restore(
     })
 }
 
-pub(super) async fn list(global: &Global) -> Outcome {
+pub(super) async fn list(global: &Global, pattern: &NamePattern) -> Outcome {
     let response = client(global)?.list_deleted_topics().await;
-    let topics = response.map_err(|error| client_failure("cannot list deleted topics", &error))?;
+    let mut topics =
+        response.map_err(|error| client_failure("cannot list deleted topics", &error))?;
+    topics.retain(|topic| pattern.is_match(&topic.name));
 
     if global.output == OutputFormat::Json {
         let row = |topic: &v1::DeletedTopic| {
