@@ -34,7 +34,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         DescribeClusterRequest, DescribeClusterResponse,
         DescribeLogRequest, PartitionLog,
         DescribeNodeRequest, NodeDescription, ReadHistoryRequest, History,
-        ListIncidentsRequest, ListIncidentsResponse,
+        ListIncidentsRequest, ListIncidentsResponse, ListClientsRequest, ListClientsResponse,
         DescribePartitionsRequest, DescribePartitionsResponse, LogLevelRequest, LogLevelResponse,
         SetFeatureRequest, SetFeatureResponse,
         WatchEventsRequest, ClusterEvent,

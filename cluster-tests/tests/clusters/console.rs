@@ -247,7 +247,7 @@ fn write(client: &Client, topic: &str, interval: Duration) -> Writer {
     Writer::start(client, options)
 }
 
-const PAGES: [(&str, &str); 14] = [
+const PAGES: [(&str, &str); 15] = [
     ("overview", "/"),
     ("topics", "/topics"),
     ("topic", "/topics/demo?open=1"),
@@ -259,6 +259,7 @@ const PAGES: [(&str, &str); 14] = [
     ("registry", "/registry"),
     ("nodes", "/nodes"),
     ("node", "/nodes/2"),
+    ("clients", "/clients"),
     ("events", "/events"),
     ("failover", "/failover"),
     ("find", "/find?q=demo"),

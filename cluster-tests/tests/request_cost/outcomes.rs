@@ -25,6 +25,7 @@ const CLUSTER_CALLS: &[&str] = &[
     "quorate.v1.Cluster/Backup",
     "quorate.v1.Cluster/DescribeNode",
     "quorate.v1.Cluster/DescribeProtection",
+    "quorate.v1.Cluster/ListClients",
     "quorate.v1.Cluster/ListIncidents",
     "quorate.v1.Cluster/LogLevel",
     "quorate.v1.Cluster/ReadHistory",

@@ -34,7 +34,7 @@ pub use logins::scram_client::{ScramClient, ScramError, ScramSignature};
 pub use logins::scram_exchange::{ScramChallenge, ScramRequest};
 pub use logins::token::{TokenError, TokenIssuer, TokenKeys};
 pub use network::{Hosts, NETWORK_LEVELS, is_nearby, network_of, networks_of};
-pub use principal::Principal;
+pub use principal::{Principal, shell_word};
 pub use quota::{Bucket, QuotaEntity, QuotaKind, QuotaName, Quotas, Rate};
 pub use report::{CertificateReport, SecurityReport, SeenClient, SeenRefusal};
 pub use secret::Secret;

@@ -69,7 +69,7 @@ impl Principal {
     }
 
     /// The ACL wildcard, which matches every caller, including unauthenticated ones.
-    pub(crate) fn wildcard() -> &'static Self {
+    pub fn wildcard() -> &'static Self {
         static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(EVERYBODY.into()));
         &NAME
     }
@@ -97,7 +97,7 @@ impl fmt::Display for Principal {
 }
 
 /// Quotes a name, if necessary, so that it is a single word in a shell command.
-pub(crate) fn shell_word(name: &str) -> String {
+pub fn shell_word(name: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-@".contains(letter);
     if name.chars().all(is_plain) {
         return name.to_owned();

@@ -1,6 +1,7 @@
 //! Administrative calls about topics, the cluster and its events, and the retry loop for calls that any node can serve.
 
 mod backup;
+mod clients;
 mod deleted_topics;
 mod links;
 mod replicas;

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 
 use quorate_auth::{LoginMethod, Mode, Operation, Resource};
 use quorate_config::ConsoleMode;
-use quorate_gateway::{Logins, client_span, host_name, is_localhost};
+use quorate_gateway::{Clients, Logins, client_span, host_name, is_localhost};
 use quorate_net::Peer;
 use tracing::Instrument;
 
@@ -127,7 +127,7 @@ async fn admit(
     }
 
     let caller = identify(console.gateway(), peer, &head.headers).await;
-    let caller = caller.map_err(|error| error_response(None, &error))?;
+    let mut caller = caller.map_err(|error| error_response(None, &error))?;
     if let Err(error) = caller.check_login().await {
         return Err((StatusCode::FORBIDDEN, format!("{}\n", error.message)).into_response());
     }
@@ -140,6 +140,8 @@ async fn admit(
             return Err(login_page(StatusCode::UNAUTHORIZED, next, "", None));
         }
 
+        let clients = Clients::new(console.gateway());
+        caller.usage = clients.track_request(peer, caller.login(), &head.headers);
         caller
             .on_connection(peer)
             .arrive()

@@ -20,18 +20,20 @@ pub(crate) enum Tab {
     Groups,
     Links,
     Nodes,
+    Clients,
     Events,
     Failover,
     Security,
 }
 
-const TABS: [(Tab, &str, &str); 9] = [
+const TABS: [(Tab, &str, &str); 10] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Topics, "/topics", "Topics"),
     (Tab::Groups, "/groups", "Groups"),
     (Tab::Schemas, "/registry", "Schemas"),
     (Tab::Links, "/links", "Links"),
     (Tab::Nodes, "/nodes", "Nodes"),
+    (Tab::Clients, "/clients", "Clients"),
     (Tab::Events, "/events", "Events"),
     (Tab::Failover, "/failover", "Failover"),
     (Tab::Security, "/security", "Security"),

@@ -93,6 +93,7 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         "/links/{link}",
         "/nodes",
         "/nodes/{node}",
+        "/clients",
         "/events",
         "/failover",
         "/security",

@@ -1,5 +1,6 @@
 //! The console's pages. [`render`] maps a URL to the module that renders it.
 
+mod clients;
 mod events;
 mod failover;
 mod figures;
@@ -118,6 +119,7 @@ async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page,
         ["links", link] => links::page(console, link, url).await,
         ["nodes"] => Ok(nodes::list(console).await),
         ["nodes", node] => nodes::page(console, node, url).await,
+        ["clients"] => Ok(clients::page(console, url).await),
         ["events"] => Ok(events::page(console, url)),
         ["failover"] => Ok(failover::page(console, url).await),
         ["security"] => Ok(security::page(console).await),

@@ -12,6 +12,7 @@ use tracing::{Span, error_span, field};
 
 use crate::forward::ProducePipeline;
 use crate::gateway::Gateway;
+use crate::security::clients::usage::Usage;
 
 /// The sender of a request. Its identity determines what it may read and change. Cheap to clone.
 #[derive(Clone)]
@@ -26,6 +27,8 @@ pub struct Caller {
     /// Before a node denies access, it confirms with the quorum that its image is current (SEC-18). One confirmation that
     /// starts after this time covers all denials in the request. With `None`, each denial waits for a new confirmation.
     pub request_time: Option<Instant>,
+    /// The counters of the client, from [`Clients::track`](crate::Clients::track).
+    pub usage: Usage,
     /// The owner that is encoded in the caller's producer IDs. Cached on first use, because every batch needs it.
     pub(crate) producer_owner: OnceLock<ProducerOwner>,
 }
@@ -100,6 +103,7 @@ impl Gateway {
             charged_to: None,
             may_forward: false,
             request_time: None,
+            usage: Usage::default(),
             producer_owner: OnceLock::new(),
         }
     }

@@ -27,6 +27,7 @@ use quorate_types::{
 };
 
 use crate::calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata};
+use crate::security::clients::list::{ClientList, ClientQuery};
 
 /// Sends requests to the internal addresses of other nodes. Each call returns soon after its timeout at the latest.
 #[async_trait]
@@ -102,6 +103,14 @@ pub trait Forward: LoadSource {
         &self,
         to: &Endpoint,
     ) -> Result<Vec<PartitionTransaction>, ForwardError>;
+
+    /// Asks a node for its own clients, with a node's permissions.
+    async fn list_clients(
+        &self,
+        to: &Endpoint,
+        query: &ClientQuery,
+        timeout: Duration,
+    ) -> Result<ClientList, ForwardError>;
 
     /// Asks a node for the state of a queue in the partitions that it leads, with a node's permissions.
     async fn describe_queue(

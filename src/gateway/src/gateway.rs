@@ -25,6 +25,7 @@ use crate::logs::reader::shared_waits::SharedWaits;
 use crate::schemas::checker::Checker;
 use crate::schemas::turns::SubjectTurns;
 use crate::security::audit::Audit;
+use crate::security::clients::table::ClientTable;
 use crate::security::issuer_keys::IssuerKeys;
 use crate::security::login_queue::LoginQueue;
 use crate::transactions::producer_pool::ProducerPool;
@@ -161,6 +162,7 @@ pub(crate) struct AccessState {
     pub(crate) issuer_keys: IssuerKeys,
     pub(crate) open_logins: OpenLogins,
     pub(crate) audit: Audit,
+    pub(crate) clients: ClientTable,
     pub(crate) buckets: Mutex<QuotaBuckets>,
 }
 
@@ -230,6 +232,7 @@ impl Gateway {
                     ),
                     open_logins: OpenLogins::default(),
                     audit: Audit::default(),
+                    clients: ClientTable::default(),
                     buckets: Mutex::default(),
                 },
                 config,

@@ -70,6 +70,13 @@ pub use schemas::registration::{CompareWith, ImportedNames, SchemaInput};
 pub use security::admission::{
     Admission, MAX_UNIDENTIFIED_CALLS, MEMORY_TIMEOUT, RequestKind, overloaded,
 };
+pub use security::clients::list::{
+    ClientKey, ClientList, ClientLoad, ClientOrder, ClientQuery, ListedClient, MAX_LISTED_CLIENTS,
+    Measure, Measures,
+};
+pub use security::clients::table::PrincipalTotals;
+pub use security::clients::tracking::Clients;
+pub use security::clients::usage::Usage;
 pub use security::connections::{CallerConnection, sweep_logins};
 pub use security::host_names::{host_name, is_localhost};
 pub use security::logins::{Logins, ScramLogin};

@@ -3,6 +3,7 @@
 mod access;
 pub(crate) mod admission;
 pub(crate) mod audit;
+pub(crate) mod clients;
 pub(crate) mod connections;
 pub(crate) mod host_names;
 pub(crate) mod issuer_keys;

@@ -218,11 +218,13 @@ impl HttpApi {
             HttpRoute::Read(_) if parameters.has("wait_ms") => RequestKind::Stream,
             _ => RequestKind::Single,
         };
-        let permit = self.admission.permit(tenant.as_ref(), kind)?;
+        let permit = self.admission.permit(tenant.as_ref(), kind);
+        let permit = permit.inspect_err(|_| caller.usage.count_error())?;
 
         let response = self.run(route, peer, head, parameters, body, &caller);
         let span = client_span(&caller, "http", Some(route.name()));
         let response = caller.quotas().metered(response).instrument(span).await;
+        let response = response.inspect_err(|_| caller.usage.count_error());
         let response = response.map_err(|problem| problem.for_caller(&caller))?;
 
         // The closure owns the permit until the body has been sent. Unlike `map_frame`, `map_err` keeps the body's length.

@@ -23,6 +23,7 @@ use tracing::{Instrument, debug, warn};
 
 use crate::api::security::sasl;
 use crate::api::{self, api_versions, produce};
+use crate::errors;
 use crate::frames::{Frames, ReadError, ReceivePermit};
 use crate::metrics::{count_closed, count_request};
 use crate::reader::{Encoding, Reader};
@@ -36,6 +37,8 @@ const MAX_PENDING: usize = 1_000;
 const WRITE_BATCH_BYTES: usize = 256 << 10;
 /// The size of the largest request that is read however far its sender is beyond its quota.
 const MAX_BRIEFLY_THROTTLED_BYTES: usize = 64 << 10;
+/// A login takes fewer requests than this. They are not counted for a client, because its principal is not known yet.
+const UNCOUNTED_LOGIN_REQUESTS: u8 = 8;
 
 /// A request that has started and whose response has not been written yet.
 struct InFlightRequest {
@@ -132,6 +135,7 @@ pub(crate) async fn serve<R, W>(
         Some(CloseReason::Refused(_)) => count_closed(),
         Some(reason) => {
             count_closed();
+            session.caller.usage.count_error();
             let kind = match &reason {
                 CloseReason::Read(ReadError::NotKafka(what)) => what,
                 _ => "",
@@ -253,7 +257,11 @@ async fn begin_request<R: AsyncRead + Unpin>(
         session.caller.request_time = Some(started_at);
         // Boxed, so that the task of an idle connection does not reserve memory for this large future.
         let reply = api::dispatch(session, api.key, version, request, frames.closed());
-        let mut body = Box::pin(reply).await?;
+        let (body, has_errors) = errors::observe(Box::pin(reply)).await;
+        let mut body = body?;
+        if has_errors {
+            session.caller.usage.count_error();
+        }
         session.caller.request_time = None;
 
         session.has_served_request |= !is_for_login(api.key);
@@ -288,6 +296,13 @@ async fn admit(session: &mut Session, key: ApiKey, size: usize) -> Result<(), Cl
     use ApiKey as K;
 
     if is_for_login(key) {
+        session.login_requests = session.login_requests.saturating_add(1);
+        // Only an admitted connection has a tenant. Others must not add rows to the table of clients.
+        let is_repeating =
+            session.tenant.is_some() && session.login_requests > UNCOUNTED_LOGIN_REQUESTS;
+        if session.has_served_request || is_repeating {
+            session.count_request();
+        }
         return Ok(());
     }
     session.admit().await.map_err(CloseReason::Refused)?;

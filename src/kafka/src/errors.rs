@@ -3,6 +3,8 @@
 //! Clients expect a fixed set of codes from each API. The Java client throws an exception on any other code, which
 //! usually terminates the application.
 
+use std::cell::Cell;
+
 use quorate_types::ErrorCode as E;
 use quorate_types::{ErrorCode, RequestError};
 
@@ -11,6 +13,28 @@ pub(crate) const NONE: i16 = 0;
 /// Maximum length of an error message. A message may quote the request, and older versions cannot encode strings of
 /// more than 32,767 bytes.
 const MAX_MESSAGE_CHARS: usize = 8_000;
+
+tokio::task_local! {
+    /// Whether [`code`] or [`reported`] has been called for the request that is being handled.
+    static HAS_ERRORS: Cell<bool>;
+}
+
+/// Runs the handler of a request, and also returns whether it has put an error into the response. A response has no common
+/// field for that, because each API reports errors in its own places.
+pub(crate) async fn observe<F: Future>(handler: F) -> (F::Output, bool) {
+    let observed = async { (handler.await, HAS_ERRORS.with(Cell::get)) };
+    HAS_ERRORS.scope(Cell::new(false), observed).await
+}
+
+/// Returns the number of a code that is sent without a translation, and notes the error for [`observe`].
+pub(crate) fn reported(code: ErrorCode) -> i16 {
+    note_error();
+    code.number()
+}
+
+fn note_error() {
+    let _unobserved = HAS_ERRORS.try_with(|has_errors| has_errors.set(true));
+}
 
 /// An API, or a family of APIs, whose error codes clients interpret in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,6 +204,8 @@ const CONSUMER_GROUP_HEARTBEAT: &[E] = &[
 
 /// Returns the code to send to the client. A code that is not valid for the API becomes `UNKNOWN_SERVER_ERROR`.
 pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
+    note_error();
+
     let translated = match api {
         ApiFamily::Produce(_) | ApiFamily::Fetch(_) => leader_code(api, code),
         ApiFamily::ListOffsets(version) => match code {

@@ -245,9 +245,11 @@ impl Connections {
             has_bare_sasl: false,
             last_reported: None,
             has_served_request: false,
+            login_requests: 0,
             refresh: None,
             batch_order: Arc::default(),
             software: ClientSoftware::Other,
+            software_name: String::new(),
             last_request_at: Instant::now(),
             open: accepted.open,
         };

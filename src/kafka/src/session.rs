@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_gateway::{
-    Caller, ChangeMode, Gateway, Logins, PartitionMetadata, PartitionSet, ScramLogin, TopicKey,
-    client_span,
+    Caller, ChangeMode, Clients, Gateway, Logins, PartitionMetadata, PartitionSet, ScramLogin,
+    TopicKey, client_span,
 };
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
@@ -101,6 +101,8 @@ pub(crate) struct Session {
     /// Whether the connection has carried a request other than ApiVersions and SASL. Until then, it may be the client's
     /// only connection.
     pub(crate) has_served_request: bool,
+    /// The ApiVersions and SASL requests so far.
+    pub(crate) login_requests: u8,
     /// Makes the client refresh its metadata after a broker has become unreachable. Present only if the client is based
     /// on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
@@ -116,6 +118,8 @@ pub(crate) struct Session {
     /// The partitions that a client with a rack was recently told to read from another node.
     pub(crate) redirects: RedirectHistory,
     pub(crate) software: ClientSoftware,
+    /// The name and version from ApiVersions, for the list of clients.
+    pub(crate) software_name: String,
     /// When the last request was started, or answered if that happens before the next one is read.
     pub(crate) last_request_at: Instant,
     /// The connection's slot in the connection quota.
@@ -168,6 +172,16 @@ impl Session {
             .unwrap_or_default();
     }
 
+    /// Counts a request for the client. Its login must have been checked.
+    pub(crate) fn count_request(&mut self) {
+        if !self.caller.usage.is_tracked() {
+            let clients = Clients::new(self.caller.gateway());
+            let login = self.caller.login();
+            self.caller.usage = clients.track(&self.peer, login, "kafka", &self.software_name);
+        }
+        self.caller.usage.count_requests(1);
+    }
+
     /// Checks that the connection may send requests other than those for authentication.
     pub(crate) async fn admit(&mut self) -> Result<(), RequestError> {
         if !matches!(self.sasl, SaslState::Idle) {
@@ -178,6 +192,7 @@ impl Session {
         }
 
         self.caller.check_login().await?;
+        self.count_request();
         if self.tenant.is_none()
             || self
                 .last_reported

@@ -150,6 +150,7 @@ fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
 
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{to}"))?;
     Ok(endpoint
+        .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)

@@ -3,6 +3,7 @@
 //! While security is on, a new peer is *pending* until it logs in: it may send only a limited number of bytes, and its
 //! connection may be closed to make room for another. *Admitting* the peer lifts these restrictions.
 
+use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -51,6 +52,7 @@ struct LoginState {
     /// Closes the connection when its login ends.
     watch: Mutex<Option<LoginWatch>>,
     unidentified_calls: Arc<Semaphore>,
+    attachment: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
 impl Peer {
@@ -65,6 +67,7 @@ impl Peer {
             tenant: Mutex::default(),
             watch: Mutex::default(),
             unidentified_calls: Arc::new(Semaphore::new(UNIDENTIFIED_CALLS)),
+            attachment: OnceLock::new(),
         };
         Self {
             address: SocketAddr::new(address.ip().to_canonical(), address.port()),
@@ -74,6 +77,18 @@ impl Peer {
             certificate: None,
             state: Arc::new(state),
         }
+    }
+
+    /// State of a higher layer that is created on first use, and dropped with the connection and its last request.
+    ///
+    /// # Panics
+    /// If an earlier call has asked for another type.
+    pub fn attachment<T: Any + Default + Send + Sync>(&self) -> &T {
+        let slot = &self.state.attachment;
+        let attachment = slot.get_or_init(|| Box::new(T::default()));
+        attachment
+            .downcast_ref()
+            .expect("a connection has one type of attachment")
     }
 
     pub(crate) fn set_entry(&self, entry: ConnectionEntry) {

@@ -4,6 +4,7 @@
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
 //! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
 
+mod clients;
 mod expired;
 mod exposition;
 mod findings;
@@ -16,6 +17,7 @@ mod topics;
 use std::sync::Arc;
 
 use quorate_broker::{Broker, HostedPartition};
+use quorate_gateway::{Clients, Gateway};
 use quorate_insight::{Insight, lags, led_logs};
 use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
@@ -36,6 +38,7 @@ pub(crate) struct Gauges {
     directory: Arc<DataDirectory>,
     broker: Broker,
     quorum: QuorumHandle,
+    gateway: Gateway,
     insight: Insight,
     findings: FindingsGauge,
 }
@@ -46,6 +49,7 @@ impl Gauges {
         directory: Arc<DataDirectory>,
         broker: Broker,
         quorum: QuorumHandle,
+        gateway: Gateway,
         insight: Insight,
     ) -> Self {
         Self {
@@ -53,6 +57,7 @@ impl Gauges {
             directory,
             broker,
             quorum,
+            gateway,
             insight,
             findings: FindingsGauge::default(),
         }
@@ -88,6 +93,7 @@ impl Gauges {
         self.replica_loops(&mut out);
         self.disk(&mut out);
         topics::write(&mut out, &image, self.broker.topic_usage());
+        clients::write(&mut out, &Clients::new(&self.gateway).principals());
         remote_logs::write(&mut out, &image, &self.broker);
         links::write(
             &mut out,

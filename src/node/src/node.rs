@@ -131,6 +131,7 @@ fn computed_metrics(
     directory: &Arc<DataDirectory>,
     broker: &Broker,
     quorum: &QuorumHandle,
+    gateway: &Gateway,
     insight: &Insight,
 ) -> quorate_console::ComputedMetrics {
     let gauges = Gauges::new(
@@ -138,6 +139,7 @@ fn computed_metrics(
         Arc::clone(directory),
         broker.clone(),
         quorum.clone(),
+        gateway.clone(),
         insight.clone(),
     );
     let gauges = Arc::new(gauges);
@@ -263,7 +265,8 @@ impl Node {
 
         let readiness = readiness_of(broker.clone());
         let metrics = tools.metrics.clone().map(|metrics| {
-            let computed = computed_metrics(&settings, &directory, &broker, &handle, &insight);
+            let computed =
+                computed_metrics(&settings, &directory, &broker, &handle, &gateway, &insight);
             (metrics, computed)
         });
         let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);

@@ -10,6 +10,7 @@ use clap_complete::Shell;
 
 use crate::commands::bench::args::BenchCommand;
 use crate::commands::broker::BrokerCommand;
+use crate::commands::clients::ClientCommand;
 use crate::commands::cluster::args::ClusterCommand;
 use crate::commands::consume::args::ConsumeArgs;
 use crate::commands::group::args::GroupCommand;
@@ -119,6 +120,14 @@ pub enum Command {
             quorate cluster events --follow"
     )]
     Cluster(ClusterCommand),
+    /// List the clients and the load that they cause
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate client list\n  \
+            quorate client list --sort errors --user alice"
+    )]
+    Client(ClientCommand),
     /// Copy topics from another cluster with the same offsets, to migrate or to keep a standby
     #[command(
         subcommand,

@@ -2,6 +2,7 @@
 
 pub(crate) mod bench;
 pub(crate) mod broker;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod consume;
 pub(crate) mod group;

@@ -150,6 +150,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Transaction(action) => commands::transaction::run(&global, action).await,
         Command::Broker(action) => commands::broker::run(&global, action).await,
         Command::Cluster(action) => commands::cluster::run(&global, action).await,
+        Command::Client(action) => commands::clients::run(&global, action).await,
         Command::Link(action) => commands::link::run(&global, *action).await,
         Command::Security(args) => commands::security::run(&global, args.action).await,
         Command::Cert(action) => commands::security::cert::run(&global, action).await,

@@ -1,5 +1,6 @@
 //! Conversions between protobuf messages and the types of the node.
 
+pub(crate) mod clients;
 pub(crate) mod describe;
 pub(crate) mod history;
 pub(crate) mod links;

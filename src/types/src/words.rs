@@ -96,6 +96,14 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
+/// Formats a number of events per second: `0`, `0.2`, `9.5`, `1,200`. A rate above zero is at least `0.1`.
+pub fn rate(per_second: f64) -> String {
+    if per_second > 0.0 && per_second < 9.95 {
+        return format!("{:.1}", per_second.max(0.1));
+    }
+    with_commas(per_second.round() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

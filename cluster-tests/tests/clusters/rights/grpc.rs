@@ -134,6 +134,7 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
         row!("Cluster/Describe", DescribeClusterRequest { state: true }, may(Describe)),
         row!("Cluster/DescribeNode", DescribeNodeRequest { node_id: 1u32 }, may(Describe)),
         row!("Cluster/ReadHistory", ReadHistoryRequest {}, may(Describe)),
+        row!("Cluster/ListClients", ListClientsRequest {}, may(Describe)),
         row!("Cluster/ListIncidents", ListIncidentsRequest {}, may(Describe)),
         row!("Cluster/SetVoters", SetVotersRequest {}, may(Alter)),
         row!("Cluster/WatchEvents", WatchEventsRequest {}, may(Describe)),

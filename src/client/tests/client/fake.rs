@@ -175,6 +175,13 @@ impl Cluster for FakeCluster {
         unimplemented()
     }
 
+    async fn list_clients(
+        &self,
+        _: Request<v1::ListClientsRequest>,
+    ) -> Result<Response<v1::ListClientsResponse>, Status> {
+        unimplemented()
+    }
+
     async fn set_voters(
         &self,
         _: Request<v1::SetVotersRequest>,

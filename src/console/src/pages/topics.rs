@@ -22,13 +22,14 @@ const MAX_RESULTS: usize = 20;
 const MAX_WITH_LINKS: usize = 3;
 
 /// The pages that can be found by name.
-const PAGES: [(&str, &str); 8] = [
+const PAGES: [(&str, &str); 9] = [
     ("Create a topic", "/create-topic"),
     ("Topics", "/topics"),
     ("Groups", "/groups"),
     ("Schemas", "/registry"),
     ("Links", "/links"),
     ("Nodes", "/nodes"),
+    ("Clients", "/clients"),
     ("Events", "/events"),
     ("Failover", "/failover"),
 ];

@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 
 use crate::caller::Caller;
 use crate::gateway::Gateway;
+use crate::security::clients::tracking::Clients;
 use crate::security::logins::Logins;
 
 /// Maximum number of calls in progress from callers without any permission.
@@ -85,7 +86,7 @@ impl Admission {
     }
 
     /// Authenticates a request by its connection and its headers. Returns the caller, and the tenant whose share of the
-    /// limits the request uses. A caller without any permission has none.
+    /// limits the request uses. A caller without any permission has none. The request is counted in [`Caller::usage`].
     ///
     /// # Errors
     /// The login's error; `THROTTLING_QUOTA_EXCEEDED` if too many logins are waiting.
@@ -236,8 +237,10 @@ async fn log_in(
     }
 
     caller.check_login().await?;
+    caller.usage = Clients::new(gateway).track_request(peer, caller.login(), headers);
     // Count the connection toward the caller's share of connections.
-    let tenant = caller.on_connection(peer).arrive_confirmed().await?;
+    let arrival = caller.on_connection(peer).arrive_confirmed().await;
+    let tenant = arrival.inspect_err(|_| caller.usage.count_error())?;
     Ok((caller, tenant))
 }
 

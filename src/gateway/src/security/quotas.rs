@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::caller::Caller;
 use crate::gateway::QuotaBuckets;
+use crate::security::clients::list::Measure;
 
 /// The maximum number of buckets on a node. Beyond it, new client IDs and addresses share one bucket per user.
 const MAX_BUCKETS: usize = 20_000;
@@ -29,10 +30,6 @@ const MAX_DEBT_WAIT: Duration = Duration::from_secs(50);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay of a request on which locks depend, if the caller's other requests are rejected.
 const BRIEF_DELAY: Duration = Duration::from_millis(100);
-
-fn count_throttled(kind: QuotaKind) {
-    metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name()).increment(1);
-}
 
 /// Refunds an amount if the request that was charged for it is canceled while it waits.
 struct Refund<'a> {
@@ -102,9 +99,25 @@ impl Quotas<'_> {
         Some(action(bucket, now))
     }
 
+    fn count_throttled(self, kind: QuotaKind) {
+        metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name()).increment(1);
+        self.caller.usage.add(Measure::Throttled, 1);
+    }
+
+    /// Adds the bytes that are charged to a quota to the caller's usage, whether or not it has such a quota (OPS-60).
+    fn count_bytes(self, kind: QuotaKind, amount: f64) {
+        let measure = match kind {
+            QuotaKind::ProducerByteRate => Measure::WrittenBytes,
+            QuotaKind::ConsumerByteRate => Measure::ReadBytes,
+            _ => return,
+        };
+        self.caller.usage.add(measure, amount as u64);
+    }
+
     /// Adds an amount, in the unit of the quota, to the caller's debt.
     pub(crate) fn charge(self, kind: QuotaKind, amount: f64) {
         self.with_bucket(kind, |bucket, now| bucket.charge(amount, now));
+        self.count_bytes(kind, amount);
     }
 
     /// How long the caller's next request of this kind must wait. The quota on processing time applies to every kind.
@@ -125,7 +138,7 @@ impl Quotas<'_> {
             return Ok(());
         }
 
-        count_throttled(kind);
+        self.count_throttled(kind);
         let deadline = Instant::now() + MAX_DEBT_WAIT;
         while delay > MAX_QUEUED {
             if Instant::now() >= deadline {
@@ -155,7 +168,7 @@ impl Quotas<'_> {
     /// Like [`Self::throttle_urgent`], for small requests on which a worker's locks depend. Waits at most 100 ms (Q16).
     pub async fn throttle_briefly(self) {
         if self.delays_urgent_requests() {
-            count_throttled(QuotaKind::RequestPercentage);
+            self.count_throttled(QuotaKind::RequestPercentage);
             sleep(BRIEF_DELAY).await;
         }
     }
@@ -183,10 +196,11 @@ impl Quotas<'_> {
         });
         let debt = debt.unwrap_or_default();
         if debt.is_zero() {
+            self.count_bytes(kind, amount);
             return Ok(());
         }
 
-        count_throttled(kind);
+        self.count_throttled(kind);
         if debt > MAX_QUEUED {
             return Err(self.quota_exceeded(debt));
         }
@@ -198,6 +212,7 @@ impl Quotas<'_> {
         };
         sleep(debt).await;
         refund.amount = 0.0;
+        self.count_bytes(kind, amount);
         Ok(())
     }
 

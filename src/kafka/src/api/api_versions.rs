@@ -19,6 +19,8 @@ use crate::writer::Writer;
 const METADATA_VERSION: i16 = 30;
 /// The oldest `metadata.version` that Kafka 4 supports, 3.3-IV3.
 const OLDEST_METADATA_VERSION: i16 = 7;
+/// A connection keeps this many characters of the name and version of its software.
+const MAX_SOFTWARE_CHARS: usize = 64;
 
 pub(crate) fn handle(
     session: &mut Session,
@@ -27,8 +29,8 @@ pub(crate) fn handle(
 ) -> Decoded<Body> {
     if version >= 3 {
         let software = request.string()?;
-        let _software_version = request.string()?;
-        set_software(session, software);
+        let software_version = request.string()?;
+        set_software(session, software, software_version);
     }
     request.tags()?;
     Ok(encode(NONE, version))
@@ -39,12 +41,14 @@ pub(crate) fn handle(
 pub(crate) fn unsupported(session: &mut Session, mut request: Reader<'_>) -> Body {
     // franz-go does not ask again, so this is the only request that names it. Newer versions also begin with the name.
     if let Ok(software) = request.tags().and_then(|()| request.string()) {
-        set_software(session, software);
+        set_software(session, software, request.string().unwrap_or_default());
     }
     encode(ErrorCode::UnsupportedVersion.number(), 0)
 }
 
-fn set_software(session: &mut Session, name: &str) {
+fn set_software(session: &mut Session, name: &str, version: &str) {
+    let characters = name.chars().chain([' ']).chain(version.chars());
+    session.software_name = characters.take(MAX_SOFTWARE_CHARS).collect();
     session.software = ClientSoftware::from_name(name);
     session.refresh = RefreshPrompt::for_client(session.software, &session.caller.metadata());
 }

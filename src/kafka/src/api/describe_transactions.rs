@@ -24,6 +24,7 @@ use tokio::task::yield_now;
 
 use crate::api::transactions::{self, read_key, required};
 use crate::api::{MessageBudget, distinct, distinct_partitions, outcome, text, topic_name};
+use crate::errors::reported;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -119,7 +120,7 @@ pub(crate) async fn list(
         Ok(pattern) => pattern,
         Err(error) => {
             return Ok(Body::of(
-                &base.with_error_code(error.code.number()),
+                &base.with_error_code(reported(error.code)),
                 version,
             ));
         }
@@ -200,7 +201,7 @@ pub(crate) async fn describe(
                         open.get(&producer.open)
                             .map_or_else(Vec::new, |transaction| topics_of(transaction, &image)),
                     ),
-                Ok(None) => base.with_error_code(ErrorCode::TransactionalIdNotFound.number()),
+                Ok(None) => base.with_error_code(reported(ErrorCode::TransactionalIdNotFound)),
                 Err(error) => base.with_error_code(code_of(&error)),
             },
         );

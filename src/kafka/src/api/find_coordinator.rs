@@ -6,7 +6,7 @@ use quorate_auth::Operation;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
 use crate::api::{group_id_or_empty, map_concurrently, text};
-use crate::errors::NONE;
+use crate::errors::{NONE, reported};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -45,7 +45,7 @@ pub(crate) async fn handle(
                 .with_host(text(&address.host))
                 .with_port(address.port.into()),
             Err(error) => coordinator
-                .with_error_code(error.code.number())
+                .with_error_code(reported(error.code))
                 .with_error_message(Some(text(&error.message)))
                 .with_node_id(BrokerId(node_number(None)))
                 .with_host(text(""))

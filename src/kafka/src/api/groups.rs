@@ -162,14 +162,14 @@ pub(crate) async fn describe(
             .with_group_id(KafkaGroupId(text(name)))
             .with_authorized_operations(OPERATIONS_OMITTED);
         if let Err(error) = authorization {
-            return description.with_error_code(error.code.number());
+            return description.with_error_code(errors::reported(error.code));
         }
         if with_operations {
             description.authorized_operations = session.caller.operations_on(Resource::group(name));
         }
 
         let Some(image) = &image else {
-            let code = ErrorCode::CoordinatorNotAvailable.number();
+            let code = errors::reported(ErrorCode::CoordinatorNotAvailable);
             return description.with_error_code(code);
         };
         let id = GroupId::new_or_empty(name).ok();
@@ -195,7 +195,7 @@ pub(crate) async fn describe(
             None if version < 6 => description.with_group_state(text("Dead")),
             None => description
                 .with_group_state(text("Dead"))
-                .with_error_code(ErrorCode::GroupIdNotFound.number())
+                .with_error_code(errors::reported(ErrorCode::GroupIdNotFound))
                 .with_error_message(Some(text(&format!("there is no consumer group {name}")))),
         }
     });

@@ -369,8 +369,8 @@ fn describe(
             let code = match leader {
                 Ok(_) => NONE,
                 // Older clients do not know LISTENER_NOT_FOUND.
-                Err(_) if version <= 5 => ErrorCode::LeaderNotAvailable.number(),
-                Err(code) => code.number(),
+                Err(_) if version <= 5 => errors::reported(ErrorCode::LeaderNotAvailable),
+                Err(code) => errors::reported(code),
             };
 
             let description = MetadataResponsePartition::default()

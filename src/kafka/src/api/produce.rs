@@ -177,6 +177,9 @@ pub(crate) async fn begin(
     async move {
         let results = response.wait(submissions).await;
         drop(pending);
+        if results.iter().any(Result::is_err) {
+            response.caller.usage.count_error();
+        }
         match is_acks_zero {
             true if results.iter().all(Result::is_ok) => Reply::Nothing,
             true => Reply::Close,

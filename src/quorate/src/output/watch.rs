@@ -37,6 +37,7 @@ fn is_read_only(command: &Command) -> bool {
         }
         Command::Partition(PartitionCommand::Describe { .. } | PartitionCommand::Moves { .. })
         | Command::Broker(BrokerCommand::List)
+        | Command::Client(_)
         | Command::Schema(SchemaCommand::List { .. } | SchemaCommand::Show(_))
         | Command::Transaction(TransactionCommand::List) => true,
         Command::Cluster(action) => matches!(

@@ -104,7 +104,10 @@ impl GrpcServices {
 
         let (result, memory) = match result {
             Ok((response, memory)) => (Outcome::Response(response), memory),
-            Err(error) => (Outcome::Error(stream_error(error)), None),
+            Err(error) => {
+                caller.usage.count_error();
+                (Outcome::Error(stream_error(error)), None)
+            }
         };
         let response = v1::FetchStreamResponse {
             request_id,

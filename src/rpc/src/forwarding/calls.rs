@@ -13,7 +13,8 @@ use quorate_broker::{
 };
 use quorate_config::Retention;
 use quorate_gateway::{
-    Deletion, Forward, ForwardError, NamedOffset, OffsetLookup, PartitionMetadata, TopicKey,
+    ClientList, ClientQuery, Deletion, Forward, ForwardError, NamedOffset, OffsetLookup,
+    PartitionMetadata, TopicKey,
 };
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
 use quorate_macros::boxed_methods;
@@ -32,7 +33,7 @@ use crate::convert::open_transactions::partitions_of;
 use crate::convert::queues::partition_status_from_proto;
 use crate::convert::records::{produce_request, produced_from_proto};
 use crate::convert::status::malformed;
-use crate::convert::{describe, history, milliseconds, topic_id_of};
+use crate::convert::{clients, describe, history, milliseconds, topic_id_of};
 use crate::forwarding::peers::{NETWORK_TIMEOUT, PRODUCE_NETWORK_TIMEOUT, Peers};
 
 const PRODUCE: &str = "/quorate.v1.Producer/Produce";
@@ -44,6 +45,7 @@ const LIST_OFFSETS: &str = "/quorate.v1.Consumer/ListOffsets";
 const DESCRIBE_LOG: &str = "/quorate.v1.Cluster/DescribeLog";
 const DESCRIBE: &str = "/quorate.v1.Cluster/Describe";
 const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
+const LIST_CLIENTS: &str = "/quorate.v1.Cluster/ListClients";
 const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
 const APPEND_DEAD_LETTERS: &str = "/quorate.internal.v1.Queues/AppendDeadLetters";
 const DESCRIBE_QUEUE: &str = "/quorate.internal.v1.Queues/Describe";
@@ -243,6 +245,18 @@ impl Forward for Peers {
             .iter()
             .flat_map(partitions_of)
             .collect())
+    }
+
+    async fn list_clients(
+        &self,
+        to: &Endpoint,
+        query: &ClientQuery,
+        timeout: Duration,
+    ) -> Result<ClientList, ForwardError> {
+        let message = clients::query_to_proto(query);
+        let login = &Login::node();
+        let response = self.call(to, LIST_CLIENTS, message, timeout, login).await?;
+        Ok(clients::list_from_proto(response))
     }
 
     async fn delete_records(

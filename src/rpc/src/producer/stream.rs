@@ -71,7 +71,7 @@ impl GrpcServices {
                 Some(_) => MAX_IN_FLIGHT_UNREAD,
                 None => MAX_IN_FLIGHT,
             };
-            let response = tokio::select! {
+            let response: v1::ProduceStreamResponse = tokio::select! {
                 biased;
                 reservation = responses.reserve(), if unread.is_some() => {
                     let Ok(slot) = reservation else { return Ok(()) };
@@ -107,6 +107,9 @@ impl GrpcServices {
                 () = responses.closed() => return Ok(()),
             };
 
+            if let Some(v1::produce_stream_response::Result::Error(_)) = response.result {
+                caller.usage.count_error();
+            }
             match responses.try_send(response) {
                 Ok(()) => {}
                 Err(TrySendError::Full(response)) => {

@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use quorate_auth::Login;
 use quorate_broker::SizeLimit;
-use quorate_gateway::{QueueInspector, QueuePeerHandler};
+use quorate_gateway::{Clients, QueueInspector, QueuePeerHandler};
 use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
@@ -36,7 +36,8 @@ impl Queues for GrpcServices {
             .map(|value| value.as_encoded_bytes())
             .unwrap_or_default();
         let login = quorate_wire::parse_forwarded_login(header).map_err(into_status)?;
-        let caller = self.gateway().caller(login);
+        let mut caller = self.gateway().caller(login);
+        caller.usage = Clients::new(self.gateway()).track_forwarded(caller.login());
 
         // A stream that fails ends the session in the same way as one that is closed.
         let requests = requests_of(request, SMALL_REQUEST_BYTES)

@@ -16,7 +16,7 @@ use tracing::Instrument;
 
 use crate::convert::status::into_status;
 use crate::metrics::Method;
-use crate::server::body::{AdmittedBody, RequestBody};
+use crate::server::body::{AdmittedBody, RequestBody, has_error_status};
 
 /// The check that a call must pass before its method runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +76,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Admin/ListDeletedTopics"
         | "Cluster/ReadHistory"
         | "Cluster/ListIncidents"
+        | "Cluster/ListClients"
         | "Cluster/DescribeProtection"
         | "Cluster/WatchEvents"
         | "Links/Describe"
@@ -163,6 +164,7 @@ async fn serve(
     };
     let permit = admission
         .permit(tenant.as_ref(), kind)
+        .inspect_err(|_| caller.usage.count_error())
         .map_err(into_status)?;
 
     let limit = if method.produces {
@@ -176,6 +178,7 @@ async fn serve(
         memory,
         admission.receive_timeout(),
         Arc::clone(method),
+        caller.usage.clone(),
     );
     let body = Body::new(body);
     // A stream ends when its login expires or is revoked. A forwarded stream needs no such watch, because the
@@ -184,14 +187,20 @@ async fn serve(
         (method.streams && !peer.is_internal).then(|| caller.on_connection(peer).watch_login());
 
     let span = client_span(&caller, "grpc", Some(&method.name));
-    apply_rule(&caller, rule).await.map_err(into_status)?;
+    apply_rule(&caller, rule)
+        .await
+        .inspect_err(|_| caller.usage.count_error())
+        .map_err(into_status)?;
 
     head.extensions.insert(caller.clone());
     let response = caller
         .quotas()
         .metered(next.run(Request::from_parts(head, body)));
     let response = response.instrument(span).await;
-    Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
+    if has_error_status(response.headers()) {
+        caller.usage.count_error();
+    }
+    Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login, caller.usage))))
 }
 
 async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {

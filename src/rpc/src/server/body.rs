@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
 use quorate_auth::Tenant;
-use quorate_gateway::{MEMORY_TIMEOUT, overloaded};
+use quorate_gateway::{MEMORY_TIMEOUT, Usage, overloaded};
 use quorate_net::{BYTES_BEFORE_LOGIN, LoginWatch, SharedLimit, SharedPermit};
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
@@ -41,9 +41,9 @@ struct Framing {
 }
 
 impl Framing {
-    /// Advances past these bytes, and returns whether they completed a message.
-    fn advance(&mut self, mut bytes: &[u8]) -> bool {
-        let mut has_completed = false;
+    /// Advances past these bytes, and returns the number of messages that they completed.
+    fn advance(&mut self, mut bytes: &[u8]) -> u64 {
+        let mut completed = 0;
         while !bytes.is_empty() {
             if self.missing == 0 && self.prefix_read < PREFIX_BYTES {
                 let count = bytes.len().min(PREFIX_BYTES - self.prefix_read);
@@ -53,7 +53,7 @@ impl Framing {
                 self.incomplete += count;
                 bytes = &bytes[count..];
                 if self.prefix_read < PREFIX_BYTES {
-                    return has_completed;
+                    return completed;
                 }
                 let [_, length @ ..] = self.prefix;
                 self.missing = u32::from_be_bytes(length) as usize;
@@ -66,10 +66,10 @@ impl Framing {
             if self.missing == 0 {
                 self.prefix_read = 0;
                 self.incomplete = 0;
-                has_completed = true;
+                completed += 1;
             }
         }
-        has_completed
+        completed
     }
 }
 
@@ -87,6 +87,7 @@ pub(crate) struct RequestBody {
     receive_timeout: Duration,
     deadline: Option<Pin<Box<Sleep>>>,
     method: Arc<Method>,
+    usage: Usage,
 }
 
 impl RequestBody {
@@ -95,6 +96,7 @@ impl RequestBody {
         memory: Option<(SharedLimit, Tenant)>,
         receive_timeout: Duration,
         method: Arc<Method>,
+        usage: Usage,
     ) -> Self {
         Self {
             inner,
@@ -105,6 +107,7 @@ impl RequestBody {
             receive_timeout,
             deadline: None,
             method,
+            usage,
         }
     }
 
@@ -144,8 +147,10 @@ impl RequestBody {
     /// Updates the position in the message stream, the receive deadline and the metrics.
     fn on_received(&mut self, bytes: &[u8]) {
         // Each message of a stream has its own deadline, so clear it when a message is complete.
-        if self.framing.advance(bytes) && self.method.streams_requests {
+        let messages = self.framing.advance(bytes);
+        if messages > 0 && self.method.streams_requests {
             self.deadline = None;
+            self.usage.count_requests(messages);
         }
         self.method.add_received_bytes(bytes.len());
     }
@@ -262,6 +267,11 @@ impl ResponseMemory {
     }
 }
 
+/// Whether the headers or the trailers of a response report a failure.
+pub(crate) fn has_error_status(headers: &http::HeaderMap) -> bool {
+    headers.get("grpc-status").is_some_and(|code| code != "0")
+}
+
 /// The response body of an admitted call, which holds the call's permit. A stream ends with an error when its login
 /// expires or is revoked (SEC-33).
 pub(crate) struct AdmittedBody {
@@ -269,15 +279,22 @@ pub(crate) struct AdmittedBody {
     login: Option<LoginWatch>,
     /// Tracks the messages of a stream, so that it does not end in the middle of one.
     framing: Framing,
+    usage: Usage,
     _permit: SharedPermit,
 }
 
 impl AdmittedBody {
-    pub(crate) fn new(inner: Body, permit: SharedPermit, login: Option<LoginWatch>) -> Self {
+    pub(crate) fn new(
+        inner: Body,
+        permit: SharedPermit,
+        login: Option<LoginWatch>,
+        usage: Usage,
+    ) -> Self {
         Self {
             inner,
             login,
             framing: Framing::default(),
+            usage,
             _permit: permit,
         }
     }
@@ -292,11 +309,8 @@ impl http_body::Body for AdmittedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
-        let Some(login) = &mut this.login else {
-            return Pin::new(&mut this.inner).poll_frame(cx);
-        };
-
-        if this.framing.incomplete == 0
+        if let Some(login) = &mut this.login
+            && this.framing.incomplete == 0
             && let Poll::Ready(error) = login.poll_ended(cx)
         {
             this.login = None;
@@ -308,10 +322,12 @@ impl http_body::Body for AdmittedBody {
         }
 
         let frame = ready!(Pin::new(&mut this.inner).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame
-            && let Some(bytes) = frame.data_ref()
-        {
-            this.framing.advance(bytes);
+        if let Some(Ok(frame)) = &frame {
+            if let Some(bytes) = frame.data_ref() {
+                this.framing.advance(bytes);
+            } else if frame.trailers_ref().is_some_and(has_error_status) {
+                this.usage.count_error();
+            }
         }
         Poll::Ready(frame)
     }
@@ -413,14 +429,20 @@ mod tests {
     ) -> RequestBody {
         let memory = memory.map(|limit| (limit.clone(), Tenant::Privileged));
         let method = Arc::clone(Methods::of("test").get(path));
-        RequestBody::new(body, memory, Duration::from_secs(seconds), method)
+        RequestBody::new(
+            body,
+            memory,
+            Duration::from_secs(seconds),
+            method,
+            Usage::default(),
+        )
     }
 
     #[tokio::test]
     async fn a_request_is_in_progress_until_its_response_has_been_read() {
         let requests = SharedLimit::new(1);
         let permit = requests.try_acquire(&Tenant::Privileged, 1).unwrap();
-        let response = AdmittedBody::new(Body::from("an answer"), permit, None);
+        let response = AdmittedBody::new(Body::from("an answer"), permit, None, Usage::default());
         assert_eq!(requests.used(), 1);
 
         http_body_util::BodyExt::collect(response).await.unwrap();
@@ -438,14 +460,14 @@ mod tests {
         let all = [message(3), message(0), message(10)].concat();
         for cut in 0..all.len() {
             let mut framing = Framing::default();
-            framing.advance(&all[..cut]);
+            let completed = framing.advance(&all[..cut]);
             let open = match cut {
                 0..8 => cut,
                 8..13 => cut - 8,
                 _ => cut - 13,
             };
             assert_eq!(framing.incomplete, open, "after {cut} bytes");
-            framing.advance(&all[cut..]);
+            assert_eq!(completed + framing.advance(&all[cut..]), 3);
             assert_eq!(framing.incomplete, 0);
         }
     }

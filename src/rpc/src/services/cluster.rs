@@ -9,7 +9,7 @@ use futures::Stream;
 use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
 use quorate_config::Retention;
-use quorate_gateway::{Caller, LeadersVersion, metadata_for_backup};
+use quorate_gateway::{Caller, Clients, LeadersVersion, metadata_for_backup};
 use quorate_insight::ClusterHistory;
 use quorate_macros::boxed_methods;
 use quorate_metadata::{MetadataImage, Topic};
@@ -22,6 +22,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::convert::clients;
 use crate::convert::describe;
 use crate::convert::history;
 use crate::convert::status::{into_status, to_status};
@@ -239,6 +240,17 @@ impl Cluster for GrpcServices {
             .map(describe::incident)
             .collect();
         Ok(Response::new(v1::ListIncidentsResponse { incidents }))
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<v1::ListClientsRequest>,
+    ) -> Result<Response<v1::ListClientsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let query = clients::query_from_proto(request.get_ref()).map_err(into_status)?;
+        let result = Clients::new(self.gateway()).list(&caller, &query).await;
+        let list = result.map_err(into_status)?;
+        Ok(Response::new(clients::list_to_proto(list)))
     }
 
     async fn set_voters(

@@ -13,7 +13,7 @@ use quorate_metadata::MetadataImage;
 use quorate_types::{NodeId, PartitionId, TopicName, TopicPartition};
 
 use crate::api::topic_name;
-use crate::errors::NONE;
+use crate::errors::{NONE, reported};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -42,7 +42,7 @@ pub(crate) async fn handle(
         for (name, indexes) in topics {
             let partitions = indexes.into_iter().map(|index| {
                 let code = match &authorization {
-                    Err(error) => error.code.number(),
+                    Err(error) => reported(error.code),
                     Ok(()) if !is_own_path => ResponseError::LogDirNotFound.code(),
                     Ok(()) if has_replica(&image, me, name, index) => NONE,
                     // The tool retries until a reassignment has added the replica.

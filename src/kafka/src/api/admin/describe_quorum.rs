@@ -9,7 +9,7 @@ use quorate_quorum::{QuorumDescription, QuorumMember};
 use quorate_types::{Endpoint, ErrorCode, Timestamp};
 
 use crate::api::{distinct_partitions, text, topic_name};
-use crate::errors::NONE;
+use crate::errors::{NONE, reported};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
         && error.code.is_access_refused()
     {
         let response = DescribeQuorumResponse::default()
-            .with_error_code(error.code.number())
+            .with_error_code(reported(error.code))
             .with_error_message(Some(text(&error.message)));
         return Ok(Body::of(&response, version));
     }
@@ -44,12 +44,12 @@ pub(crate) async fn handle(
             (METADATA_TOPIC, 0) => match &description {
                 Ok(quorum) => partition(version, quorum, committed),
                 Err(error) => PartitionData::default()
-                    .with_error_code(ErrorCode::NotLeaderOrFollower.number())
+                    .with_error_code(reported(ErrorCode::NotLeaderOrFollower))
                     .with_error_message((version >= 2).then(|| text(&error.message))),
             },
             _ => PartitionData::default()
                 .with_partition_index(*index)
-                .with_error_code(ErrorCode::UnknownTopicOrPartition.number()),
+                .with_error_code(reported(ErrorCode::UnknownTopicOrPartition)),
         });
         TopicData::default()
             .with_topic_name(topic_name(name))

@@ -10,6 +10,7 @@ use quorate_types::ErrorCode;
 
 use crate::api::admin::describe_configs::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC};
 use crate::api::{outcome, text};
+use crate::errors::reported;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -39,7 +40,7 @@ pub(crate) async fn handle(
 
     let all_kinds = [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP];
     if kinds.iter().flatten().any(|kind| !all_kinds.contains(kind)) {
-        let code = ErrorCode::UnsupportedVersion.number();
+        let code = reported(ErrorCode::UnsupportedVersion);
         let response = ListConfigResourcesResponse::default().with_error_code(code);
         return Ok(Body::of(&response, version));
     }

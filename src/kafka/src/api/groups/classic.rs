@@ -78,7 +78,7 @@ fn code(error: &RequestError) -> i16 {
 /// The code of a JoinGroup response. aiokafka ends the application if that is `REBALANCE_IN_PROGRESS` (G8).
 fn join_code(error: &RequestError) -> i16 {
     match error.code {
-        ErrorCode::RebalanceInProgress => ErrorCode::CoordinatorNotAvailable.number(),
+        ErrorCode::RebalanceInProgress => errors::reported(ErrorCode::CoordinatorNotAvailable),
         _ => code(error),
     }
 }
@@ -320,7 +320,7 @@ pub(crate) async fn sync(
         let differs =
             |expected: Option<&str>, actual: &str| expected.is_some_and(|name| name != actual);
         if differs(expected_type, protocol_type) || differs(expected_name, name) {
-            let code = ErrorCode::InconsistentGroupProtocol.number();
+            let code = errors::reported(ErrorCode::InconsistentGroupProtocol);
             return SyncGroupResponse::default().with_error_code(code);
         }
         let if_supported = |name: &str| (version >= 5).then(|| text(name));

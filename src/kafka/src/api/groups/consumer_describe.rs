@@ -13,6 +13,7 @@ use crate::api::groups::classic::generation;
 use crate::api::groups::consumer::STATIC_LEAVE_EPOCH;
 use crate::api::groups::{OPERATIONS_OMITTED, state, visible_by_topic};
 use crate::api::{distinct, map_concurrently, text, topic_name, uuid};
+use crate::errors::reported;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -51,7 +52,7 @@ pub(crate) async fn handle(
                 OPERATIONS_OMITTED
             };
             description
-                .unwrap_or_else(|code| DescribedGroup::default().with_error_code(code.number()))
+                .unwrap_or_else(|code| DescribedGroup::default().with_error_code(reported(code)))
                 .with_group_id(KafkaGroupId(text(name)))
                 .with_authorized_operations(operations)
         });

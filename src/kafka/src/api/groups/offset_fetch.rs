@@ -20,7 +20,7 @@ use crate::api::{
     TopicNaming, committed_offset_to_wire, distinct_partitions, read_topic_key, text, topic_name,
     uuid,
 };
-use crate::errors::NONE;
+use crate::errors::{NONE, reported};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -54,7 +54,7 @@ struct TopicOffsets {
 
 fn partition_code(topic_code: i16, is_unstable: bool) -> i16 {
     if is_unstable {
-        ErrorCode::UnstableOffsetCommit.number()
+        reported(ErrorCode::UnstableOffsetCommit)
     } else {
         topic_code
     }
@@ -270,7 +270,7 @@ fn withhold_unstable(
     }
 
     if has_rebalanced && require_stable.is_none() && may_be_member(caller, image, &group) {
-        offsets.code = ErrorCode::CoordinatorLoadInProgress.number();
+        offsets.code = reported(ErrorCode::CoordinatorLoadInProgress);
         for topic in &mut offsets.topics {
             topic.code = offsets.code;
             for (_, offset) in &mut topic.partitions {

@@ -11,7 +11,7 @@ use quorate_types::{ErrorCode, GroupId, MemberId, RequestError};
 use crate::api::groups::classic::generation;
 use crate::api::groups::{OPERATIONS_OMITTED, state};
 use crate::api::{distinct, map_concurrently, text, topic_name, uuid};
-use crate::errors::NONE;
+use crate::errors::{NONE, reported};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
     })
     .await;
 
-    let failed = |code: ErrorCode| DescribedGroup::default().with_error_code(code.number());
+    let failed = |code: ErrorCode| DescribedGroup::default().with_error_code(reported(code));
     let groups = names
         .iter()
         .zip(authorizations)

@@ -149,7 +149,7 @@ impl QueuePositions<'_> {
                 );
                 // As in Kafka, a partition that does not exist has no offset, which is not an error.
                 out.i16(match topic {
-                    Err(code) if code.is_access_refused() => code.number(),
+                    Err(code) if code.is_access_refused() => errors::reported(code),
                     _ => NONE,
                 });
                 out.nullable_string(None);
