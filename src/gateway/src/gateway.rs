@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_link::Connector;
@@ -15,8 +16,11 @@ use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
 use quorate_net::{OpenLogins, SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
+use quorate_record::BatchHeader;
 use quorate_replication::KeptEpochs;
-use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
+use quorate_types::{
+    ErrorCode, LeaderEpoch, NodeId, Offset, PartitionId, RequestError, Timestamp, TopicPartition,
+};
 
 use crate::forward::Forward;
 use crate::groups::queues::state::Queues;
@@ -119,6 +123,9 @@ pub(crate) struct Polls {
     /// Used when no permit for a long poll is available.
     pub(crate) short: SharedLimit,
     pub(crate) shared: SharedWaits,
+    /// The results of [`Logs::header_at`](crate::Logs::header_at), for which pages poll. A committed offset can get another
+    /// batch only in another leader epoch.
+    pub(crate) headers: Cache<(TopicPartition, LeaderEpoch, Offset), BatchHeader>,
 }
 
 /// One attempt to confirm with the quorum that this node's image is current.
@@ -171,6 +178,8 @@ pub(crate) struct AccessState {
 const MAX_HASHES_PER_USER: usize = 2;
 /// The maximum number of attempts per user name and network in `budget_queue`, and also in `delay_queue`.
 const MAX_WAITING_PER_USER: usize = 64;
+/// The capacity of the cache of batch headers. A page looks up a few hundred at most.
+const MAX_CACHED_HEADERS: usize = 4_096;
 /// The maximum number of topic changes that are validated concurrently.
 const MAX_PREVIEWS: usize = 4;
 /// The maximum number of jobs that run concurrently on [`Gateway::record_work`].
@@ -213,6 +222,7 @@ impl Gateway {
                     long: SharedLimit::new(config.forwarded_polls),
                     short: SharedLimit::new(config.forwarded_polls),
                     shared: SharedWaits::default(),
+                    headers: Cache::new(MAX_CACHED_HEADERS),
                 },
                 access: AccessState {
                     last_confirmation: tokio::sync::Mutex::default(),

@@ -21,7 +21,7 @@ use quorate_config::Retention;
 use quorate_macros::boxed;
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_record::{AbortedBatches, Batch, BatchHeader};
+use quorate_record::{AbortedBatches, BatchHeader};
 use quorate_types::{
     Endpoint, ErrorCode, Isolation, LeaderEpoch, LostRange, Offset, PartitionId, RequestError,
     Timestamp, TopicPartition,
@@ -339,14 +339,27 @@ impl<'a> Logs<'a> {
         self.gateway.broker().epoch_at(&partition.id, offset)
     }
 
-    /// Fetches the batch that contains an offset, or the next batch if compaction has removed it. Returns `None` if
+    /// The header of the batch that contains an offset, or of the next batch if compaction has removed it. Returns `None` if
     /// there is neither, if the caller may not read it, or if the leader does not respond within a second. A batch in the
     /// object store can take longer than that, so `None` does not mean that the record is gone.
+    ///
+    /// Headers are cached, so that a page that refreshes itself does not look like a consumer. The batch may therefore
+    /// have been deleted since.
     #[boxed('a)]
-    pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
+    pub async fn header_at(
+        self,
+        partition: &PartitionMetadata,
+        offset: Offset,
+    ) -> Option<BatchHeader> {
         let topics = self.caller.topics().for_operation(Operation::Read);
         if !topics.is_visible(&partition.topic) {
             return None;
+        }
+
+        let cache = &self.gateway.polls().headers;
+        let key = (partition.id, partition.registration.leader_epoch, offset);
+        if let Some(header) = cache.get(&key) {
+            return Some(header);
         }
 
         let position = FetchPosition {
@@ -363,8 +376,9 @@ impl<'a> Logs<'a> {
 
         let call = self.fetch(partition, position, limits, Holder::Response);
         let (fetched, _memory) = timeout(LEADER_TIMEOUT, call).await.ok()?.ok()?;
-        let batches = Batch::split(fetched.bytes).ok()?;
-        batches.into_iter().next()
+        let header = BatchHeader::read(&fetched.bytes).ok()?;
+        cache.insert(key, header.clone());
+        Some(header)
     }
 
     /// Asks the partition's leader for the offset of the first record at or after `time`. `None` if there is none.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use cluster_tests::{DevCluster, eventually, metric, produce_raw};
 use quorate::NodePlan;
+use quorate_client::OffsetToCommit;
 use quorate_proto::v1;
-use quorate_types::Endpoint;
+use quorate_types::{Endpoint, Offset, PartitionId};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -57,6 +58,35 @@ async fn topic_metrics_add_up_the_partitions_and_end_with_the_topic() {
 
     client.delete_topic("orders").await.unwrap();
     assert_eq!(lines_with(node, "orders").await, Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn an_open_page_that_shows_a_lag_does_not_keep_reading() {
+    let cluster = DevCluster::start(BINARY, 1).await;
+    let node = &cluster.addresses[0];
+    let client = cluster.client();
+    let timeout = Duration::from_secs(30);
+    eventually("a record", || {
+        produce_raw(node, ("demo", 0), 1, v1::Acks::All, timeout)
+    })
+    .await;
+    let offsets = [OffsetToCommit::new("demo", PartitionId::ZERO, Offset::ZERO)];
+    eventually("a commit", || client.alter_offsets("readers", &offsets)).await;
+
+    let read_after_visit = || async {
+        answer_to_form(node, &format!("GET /topics/demo\nHost: {node}"), "").await;
+        metric(node, "quorate_fetched_bytes_total").await.unwrap()
+    };
+    // A lookup that times out is repeated by the next visit.
+    eventually("a visit that reads nothing", || async {
+        let before = read_after_visit().await;
+        let after = read_after_visit().await;
+        let is_unchanged = before > 0 && after == before;
+        is_unchanged
+            .then_some(())
+            .ok_or(format!("{before} bytes, then {after}"))
+    })
+    .await;
 }
 
 #[tokio::test]

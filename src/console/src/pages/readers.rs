@@ -77,9 +77,8 @@ impl Reader {
                 let timestamp = if offset < logs[&number].high_watermark {
                     caller
                         .logs()
-                        .batch_at(&partition, offset)
+                        .header_at(&partition, offset)
                         .await?
-                        .header()
                         .base_timestamp
                 } else {
                     caller

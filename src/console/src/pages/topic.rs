@@ -122,15 +122,15 @@ async fn pause(console: &Console, topic: &Topic, row: &PartitionRow) -> Option<D
     let partition = topics
         .find_cached_partition(topic.clone(), row.number)
         .ok()?;
-    let before = logs.batch_at(&partition, last).await?;
-    let after = logs.batch_at(&partition, log.epoch_start).await?;
+    let before = logs.header_at(&partition, last).await?;
+    let after = logs.header_at(&partition, log.epoch_start).await?;
     // Compaction may have removed the records next to the leader change.
-    if (before.end_offset(), after.base_offset()) != (log.epoch_start, log.epoch_start) {
+    if (before.end_offset(), after.base_offset) != (log.epoch_start, log.epoch_start) {
         return None;
     }
 
-    let last_time = before.header().newest();
-    let first_time = after.header().base_timestamp;
+    let last_time = before.newest();
+    let first_time = after.base_timestamp;
     let millis = first_time.millis().saturating_sub(last_time.millis());
     Some(Duration::from_millis(u64::try_from(millis).ok()?))
 }
