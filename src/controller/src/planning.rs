@@ -158,7 +158,10 @@ async fn plan_in_term(
         last_plan.send_replace(Some(Arc::new(plan)));
 
         if let Some(replacement) = replacement {
-            replace_voter(quorum, replacement).await;
+            // A leader that gives away its own vote loses its term, which cancels this function before the event is proposed.
+            let quorum = quorum.clone();
+            let task = tokio::spawn(async move { replace_voter(&quorum, replacement).await });
+            let _panicked = task.await;
         }
     }
 }
@@ -169,6 +172,19 @@ async fn replace_voter(quorum: &QuorumHandle, replacement: VoterReplacement) {
     info!(%old, %new, "moving the vote of a dead or leaving controller");
     if let Err(error) = quorum.replace_voter(old, new).await {
         warn!(%old, %new, %error, "the vote of a dead or leaving controller has not moved");
+        return;
+    }
+
+    // Nothing was replaced if an operator has changed the voters in the meantime.
+    let voters = quorum.describe().voting_nodes();
+    if voters.contains(&new) && !voters.contains(&old) {
+        let command = Command::ReportVoters {
+            voters: voters.into_iter().collect(),
+            replaced: Some(old),
+        };
+        if let Err(error) = quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
+            warn!(%error, "the vote has moved, but the event may be missing");
+        }
     }
 }
 

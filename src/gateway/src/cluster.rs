@@ -13,6 +13,8 @@ use crate::caller::{Caller, Replicas, Topics};
 
 /// How long the quorum may take to decide a change of the feature level.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the quorum may take to record the event for a change of voters.
+const VOTERS_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of partitions in one election command.
 const ELECTIONS_PER_COMMAND: usize = 1_000;
 
@@ -146,9 +148,29 @@ impl<'a> Replicas<'a> {
             .authorize(Operation::Alter, Resource::CLUSTER)
             .await?;
 
-        // The change is not a metadata command, so no cluster event records who asked for it.
+        // An interrupted change gets no event, so the log also says who asked for it.
         tracing::info!(by = %caller.login(), ?voters, "a change of voters was requested");
-        Ok(caller.gateway.quorum().set_voters(&voters).await?)
+        let quorum = caller.gateway.quorum();
+        let old_voters = quorum.describe().voting_nodes();
+        quorum.set_voters(&voters).await?;
+        if old_voters == *voters.nodes() {
+            return Ok(());
+        }
+
+        let command = Command::ReportVoters {
+            voters: voters.nodes().iter().copied().collect(),
+            replaced: None,
+        };
+        let report = caller.propose(
+            Operation::Alter,
+            Resource::CLUSTER,
+            command,
+            VOTERS_EVENT_TIMEOUT,
+        );
+        if let Err(error) = report.await {
+            tracing::warn!(%error, "the voters were changed, but the event may be missing");
+        }
+        Ok(())
     }
 }
 

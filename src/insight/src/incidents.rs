@@ -138,6 +138,12 @@ fn headline(event: &ClusterEvent) -> Option<String> {
             BrokerMark::Leaving => format!("Node {name} is leaving the cluster"),
         },
         EventKind::BrokerRemoved => format!("Node {name} was removed"),
+        EventKind::VotersChanged(voters) => {
+            format!(
+                "The controllers were changed to {}",
+                nodes(voters.iter().copied(), "and")
+            )
+        }
         EventKind::ClusterAltered(_) => "Cluster settings were changed".to_owned(),
         EventKind::GroupAltered(_) => format!("The settings of group {name} were changed"),
         EventKind::LinkAltered(change) => sentence(change).trim_end_matches('.').to_owned(),

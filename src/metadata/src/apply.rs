@@ -179,6 +179,7 @@ impl<'a> PendingImage<'a> {
             Command::RestoreTopic(restore) => self.restore_topic(restore),
             Command::AlterLinks(change) => self.alter_links(change),
             Command::AlterSchemas(change) => self.alter_schemas(change),
+            Command::ReportVoters { voters, replaced } => self.report_voters(voters, *replaced),
         }
     }
 }

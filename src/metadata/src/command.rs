@@ -542,6 +542,13 @@ pub enum Command {
     AlterLinks(Box<LinkChange>),
     /// Changes the schema registry (SR-1).
     AlterSchemas(Box<SchemaChange>),
+    /// Records an event for a change of voters that Raft has committed (OPS-21). It changes nothing.
+    ReportVoters {
+        /// The new voters, sorted by ID.
+        voters: Vec<NodeId>,
+        /// The voter that the planner has replaced (OPS-22). `None` if a client requested the change.
+        replaced: Option<NodeId>,
+    },
 }
 
 /// The reason why a command was refused.

@@ -181,6 +181,8 @@ event_kinds! { subject;
     BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
     /// A broker is no longer part of the cluster.
     BrokerRemoved = "broker-removed", "{subject} was removed";
+    /// Other nodes vote in the metadata quorum.
+    VotersChanged(voters: Box<[NodeId]>) = "voters-changed", "the voters are now {}", node_list(voters);
     /// Cluster settings have changed.
     ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
     /// A group's settings have changed.

@@ -1,4 +1,4 @@
-//! Drains and removes brokers (OPS-12, OPS-43), and changes cluster settings (OPS-29).
+//! Drains and removes brokers (OPS-12, OPS-43), reports new voters (OPS-21), and changes cluster settings (OPS-29).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,6 +88,16 @@ impl PendingImage<'_> {
         if directories.len() > MAX_REMOVED_DIRECTORIES {
             directories.pop_front();
         }
+        Outcome::Done
+    }
+
+    pub(crate) fn report_voters(&mut self, voters: &[NodeId], replaced: Option<NodeId>) -> Outcome {
+        let reason = match replaced {
+            Some(node) => Reason::Text(format!("node {node} is down or leaving").into()),
+            None => self.request_reason.clone(),
+        };
+        let kind = EventKind::VotersChanged(voters.into());
+        self.emit(EventSubject::Cluster, kind, reason);
         Outcome::Done
     }
 

@@ -57,6 +57,11 @@ impl VoterSet {
         }
         Ok(Self(voters))
     }
+
+    /// The nodes.
+    pub fn nodes(&self) -> &BTreeSet<NodeId> {
+        &self.0
+    }
 }
 
 /// Why the voters were not changed. Nothing has changed, except possibly after [`Self::Undecided`].

@@ -15,10 +15,11 @@ use quorate_macros::boxed_methods;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_server::Cluster;
-use quorate_quorum::VoterSet;
+use quorate_quorum::{QuorumDescription, VoterSet};
 use quorate_types::{ErrorCode, NodeId, RaftIndex, RequestError, TopicName};
 use quorate_wire::ErrorInfo;
 use tokio::sync::{broadcast, mpsc};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -34,7 +35,9 @@ use crate::services::protection::{DESCRIBE_PROTECTION, UPLOAD_RECORDS};
 const LOG_LEVEL: &str = "/quorate.v1.Cluster/LogLevel";
 const SET_VOTERS: &str = "/quorate.v1.Cluster/SetVoters";
 /// The longest time that the active controller takes for a change of voters.
-const SET_VOTERS_TIMEOUT: Duration = Duration::from_secs(7);
+const SET_VOTERS_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a description waits for the quorum's leader. It is short, because the leader may be the node that has failed.
+const QUORUM_PROGRESS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the requested topics that exist and that the caller may describe. Topics requested by name are sorted by
 /// name.
@@ -110,6 +113,15 @@ fn public_part(full: v1::DescribeClusterResponse) -> v1::DescribeClusterResponse
     }
 }
 
+/// Adds the progress of the members, which only the quorum's leader knows, to another node's view.
+fn copy_progress(leader_view: &QuorumDescription, view: &mut QuorumDescription) {
+    for member in view.voters.iter_mut().chain(&mut view.observers) {
+        let mut members = leader_view.voters.iter().chain(&leader_view.observers);
+        let same_member = members.find(|other| other.id == member.id);
+        member.matched = same_member.and_then(|other| other.matched);
+    }
+}
+
 #[boxed_methods]
 impl Cluster for GrpcServices {
     async fn describe(
@@ -121,7 +133,11 @@ impl Cluster for GrpcServices {
         let refused_topics = authorize_describe(&message, &caller).await?;
 
         let wants_reports = caller.may_forward() && message.state;
-        let reports = OptionFuture::from(wants_reports.then(|| self.insight().reports())).await;
+        let leader_view = || timeout(QUORUM_PROGRESS_TIMEOUT, caller.describe_quorum());
+        let (reports, leader_view) = tokio::join!(
+            OptionFuture::from(wants_reports.then(|| self.insight().reports())),
+            OptionFuture::from(wants_reports.then(leader_view)),
+        );
 
         let version = |image: &MetadataImage| {
             LeadersVersion::new(image, requested_topics(image, &message, &caller))
@@ -150,6 +166,11 @@ impl Cluster for GrpcServices {
         let findings = OptionFuture::from(wants_reports.then(|| self.insight().findings(&image)));
         let findings = findings.await.into_iter().flatten().map(describe::finding);
 
+        let mut quorum = self.insight().quorum();
+        if let Some(Ok(Ok(leader_view))) = &leader_view {
+            copy_progress(leader_view, &mut quorum);
+        }
+
         let response = v1::DescribeClusterResponse {
             cluster_id: image
                 .cluster_id()
@@ -167,7 +188,7 @@ impl Cluster for GrpcServices {
                     describe::broker(&image, &counts, broker, state, report)
                 })
                 .collect(),
-            quorum: Some(describe::quorum(&self.insight().quorum())),
+            quorum: Some(describe::quorum(&quorum)),
             applied_index: image.applied().index.to_signed(),
             topics: topics.collect(),
             node_id: self.me().get(),

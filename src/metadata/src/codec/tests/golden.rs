@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 44;
+const COMMANDS: usize = 45;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -68,6 +68,7 @@ fn number(command: &Command) -> usize {
         Command::StartQueue(_) => 41,
         Command::AlterLinks(_) => 42,
         Command::AlterSchemas(_) => 43,
+        Command::ReportVoters { .. } => 44,
     }
 }
 
@@ -178,9 +179,9 @@ fn the_golden_log_has_every_command_done_and_refused() {
         }
     }
     assert_eq!(done, [true; COMMANDS], "done, by number()");
-    // `ElectPreferredLeaders`, `AdvanceUptime`, `RequestedBy`, `AlterTransactions` and `ReportExpiries` are never refused as a
-    // whole.
-    let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25, 40].contains(&n));
+    // `ElectPreferredLeaders`, `AdvanceUptime`, `RequestedBy`, `AlterTransactions`, `ReportExpiries` and `ReportVoters` are
+    // never refused as a whole.
+    let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25, 40, 44].contains(&n));
     assert!(refusable.eq(refused), "refused, by number(): {refused:?}");
 }
 

@@ -82,6 +82,10 @@ pub(super) fn security(life: &mut Life) {
         Command::RequestedBy { client: who },
         Command::AlterSecurity { changes: changes() },
         alter,
+        Command::ReportVoters {
+            voters: vec![quorate_types::NodeId::new(1)],
+            replaced: None,
+        },
     ]);
     let on = vec![SecurityChange::SetPolicy(Policy::new(Mode::On))];
     life.run(Command::AlterSecurity { changes: on });
