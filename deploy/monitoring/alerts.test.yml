@@ -211,3 +211,17 @@ tests:
         exp_samples:
           - { labels: '{alertname="QuorateLinkPartitionsFailed", severity="critical", job="quorate", link="old"}', value: 1 }
       - { expr: *firing, eval_time: 4m, exp_samples: [] }
+
+  # The clock of a test starts at 0, so 604860 is 7 days after its first minute.
+  - name: one certificate is about to expire, while another is renewed in time
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_certificate_expiry_time_seconds{job="quorate", instance="a"}', values: 604860x9 }
+      - { series: 'quorate_certificate_expiry_time_seconds{job="quorate", instance="b"}', values: 604860x3 31536000x5 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="QuorateCertificateExpiring", severity="critical", job="quorate", instance="a"}', value: 1 }

@@ -76,6 +76,16 @@ groups:
           summary: A {{ $labels.subject }} needs attention. Run `quorate cluster status` for the cause and advice.
           runbook: deploy/manual/troubleshooting.md#where-to-start
 
+      # QuorateWarningFinding fires 30 days before the expiry. Lower the threshold if your certificates are short-lived.
+      - alert: QuorateCertificateExpiring
+        expr: quorate_certificate_expiry_time_seconds - time() < 7 * 86400
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The certificate of the node at {{ $labels.instance }} expires within 7 days, or has expired.
+          runbook: deploy/manual/troubleshooting.md#a-certificate-expires
+
       - alert: QuorateNodeDown
         expr: up{job=~"quorate.*"} == 0
         for: 2m

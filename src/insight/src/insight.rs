@@ -144,6 +144,11 @@ impl Insight {
         self.state.started
     }
 
+    /// When this node's certificate expires, if it has one.
+    pub fn certificate_expiry(&self) -> Option<Timestamp> {
+        Some((self.state.security)().certificate?.expires_at)
+    }
+
     /// The queues in the partitions that this node leads.
     pub fn local_queues(&self) -> &dyn LocalQueues {
         &*self.state.queues

@@ -92,6 +92,7 @@ impl Gauges {
         self.bounded_queues(&mut out);
         self.replica_loops(&mut out);
         self.disk(&mut out);
+        self.certificate(&mut out);
         topics::write(&mut out, &image, self.broker.topic_usage());
         clients::write(&mut out, &Clients::new(&self.gateway).principals());
         remote_logs::write(&mut out, &image, &self.broker);
@@ -103,6 +104,16 @@ impl Gauges {
         );
         process::write(&mut out, self.insight.started());
         out.0
+    }
+
+    fn certificate(&self, out: &mut Exposition) {
+        if let Some(expiry) = self.insight.certificate_expiry() {
+            out.single(
+                "quorate_certificate_expiry_time_seconds",
+                "When this node's certificate expires, in seconds since the Unix epoch",
+                expiry.millis() / 1_000,
+            );
+        }
     }
 
     fn disk(&self, out: &mut Exposition) {

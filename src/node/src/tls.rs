@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorate_auth::{CertificateReport, SecurityReport, SeenRefusal};
+use quorate_auth::{CertificateReport, Mode, SecurityReport, SeenRefusal};
 use quorate_config::NodeSettings;
 use quorate_gateway::Gateway;
-use quorate_metadata::MetadataImage;
+use quorate_metadata::{Broker, MetadataImage};
 use quorate_net::tls::{FolderError, NodeTls, TlsPolicy};
 use quorate_quorum::QuorumHandle;
-use quorate_types::{NodeId, Timestamp};
+use quorate_types::{BrokerEpoch, NodeId, Timestamp};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -39,8 +39,13 @@ pub(crate) struct TlsManager {
     probes: Arc<Mutex<BTreeMap<NodeId, ProbeOutcome>>>,
 }
 
-/// When a node was probed, and why TLS to it failed if it did.
-type ProbeOutcome = (Instant, io::Result<()>);
+/// The result of a TLS connection to another node.
+struct ProbeOutcome {
+    time: Instant,
+    /// The node's registration at that time. A failure says nothing about a process that has registered since.
+    epoch: BrokerEpoch,
+    result: io::Result<()>,
+}
 
 impl TlsManager {
     /// Loads the node's credentials. If `tls-dir` is set, or the default directory contains files, this waits until the
@@ -177,15 +182,18 @@ impl TlsManager {
             self.probes
                 .lock()
                 .get(node)
-                .is_some_and(|(time, outcome)| outcome.is_ok() && time.elapsed() < LONG_INTERVAL)
+                .is_some_and(|probe| probe.result.is_ok() && probe.time.elapsed() < LONG_INTERVAL)
         };
 
         let targets = others.filter(|broker| !is_fresh(&broker.node));
         join_all(targets.map(async |broker| {
-            let outcome = self.tls.probe(&broker.internal).await;
-            self.probes
-                .lock()
-                .insert(broker.node, (Instant::now(), outcome));
+            let result = self.tls.probe(&broker.internal).await;
+            let outcome = ProbeOutcome {
+                time: Instant::now(),
+                epoch: broker.epoch,
+                result,
+            };
+            self.probes.lock().insert(broker.node, outcome);
         }))
         .await;
     }
@@ -242,10 +250,20 @@ impl TlsManager {
 
         if let Some([certificate, client_facing]) = self.tls.certificates() {
             let probes = self.probes.lock();
-            let others = image.brokers().keys().filter(|node| **node != self.me);
-            let failure = |node: &NodeId| match probes.get(node) {
-                Some((_, outcome)) => Some((*node, outcome.as_ref().err()?.to_string())),
-                None => Some((*node, "no connection has been attempted yet".to_owned())),
+            let others = image
+                .brokers()
+                .values()
+                .filter(|broker| broker.node != self.me);
+            let failure = |broker: &Broker| match probes.get(&broker.node) {
+                Some(probe) if probe.result.is_ok() || probe.epoch == broker.epoch => {
+                    Some((broker.node, probe.result.as_ref().err()?.to_string()))
+                }
+                // Only turning security on has to wait for the first probe (SEC-4). Afterward, a node needs TLS to register.
+                _ if image.security().policy.mode == Mode::On => None,
+                _ => Some((
+                    broker.node,
+                    "no connection has been attempted yet".to_owned(),
+                )),
             };
             report.unreached = others.filter_map(failure).collect();
             report.certificate = Some(CertificateReport {
