@@ -2,6 +2,7 @@
 
 mod certificates;
 mod expired_records;
+mod findings;
 mod links;
 mod monitoring;
 mod node_zero;

@@ -2,7 +2,7 @@
 
 pub(crate) mod catch_ups;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -66,6 +66,8 @@ pub struct ClusterCounts {
     /// The leaderless partitions, grouped by the nodes that could lead them without losing records. Those that wait for
     /// an election by report are left out.
     pub offline: BTreeMap<Vec<NodeId>, OfflinePartitions>,
+    /// The topics in which a partition has only one replica.
+    pub unreplicated_topics: BTreeSet<TopicId>,
 }
 
 /// The partition's leader, unless that node is in `down`.
@@ -101,6 +103,9 @@ impl ClusterCounts {
             let topic_counts = counts.topics.entry(id.topic_id).or_default();
             topic_counts.add(registration, min_isr, down);
             counts.all.add(registration, min_isr, down);
+            if registration.replication_factor() == 1 {
+                counts.unreplicated_topics.insert(id.topic_id);
+            }
 
             if let Some(leader) = leader_of(registration, down) {
                 let leader_counts = counts.nodes.entry(leader).or_default();

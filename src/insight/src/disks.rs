@@ -115,6 +115,7 @@ mod tests {
                 not_ready: None,
                 storage: Some(storage),
                 settings: BTreeMap::new(),
+                address_problems: Vec::new(),
                 queue_problems: Vec::new(),
                 remote: crate::RemoteProblems::default(),
             };

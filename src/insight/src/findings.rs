@@ -1,6 +1,7 @@
 //! Findings are the cluster's current problems, each with its start time, its cause and advice. The console and
 //! `quorate cluster status` show the same findings.
 
+mod addresses;
 mod clocks;
 mod conflicts;
 mod disks;
@@ -50,6 +51,7 @@ const RECOVERY_ADVICE: &str = "If most controllers have lost their data for good
     cluster from the remaining nodes; see deploy/manual/recovery.md in the manual.";
 
 pub use self::disks::count_repairs;
+pub use self::voters::voter_rack_warning;
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -573,6 +575,8 @@ impl Insight {
         evidence.check_recovery();
         evidence.check_nodes();
         evidence.check_voters();
+        evidence.check_single_replicas();
+        evidence.check_addresses();
         evidence.check_pulses();
         evidence.check_clocks();
         evidence.check_security();

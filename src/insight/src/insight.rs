@@ -81,6 +81,7 @@ pub(crate) struct InsightState {
     /// The settings that were set explicitly for this node.
     pub(crate) settings: BTreeMap<String, SettingValue>,
     pub(crate) security: Box<dyn Fn() -> SecurityReport + Send + Sync>,
+    pub(crate) address_problems: Mutex<Vec<String>>,
     pub(crate) started: Timestamp,
     pub(crate) reports: Mutex<CachedReports>,
     pub(crate) disk_trend: Mutex<DiskTrend>,
@@ -124,6 +125,7 @@ impl Insight {
                 link_descriptions: tokio::sync::Mutex::default(),
                 settings,
                 security: Box::new(security),
+                address_problems: Mutex::default(),
                 started: Timestamp::now(),
                 reports: Mutex::default(),
                 disk_trend: Mutex::default(),
@@ -142,6 +144,11 @@ impl Insight {
     /// When this node started.
     pub fn started(&self) -> Timestamp {
         self.state.started
+    }
+
+    /// Replaces the [`NodeReport::address_problems`] of this node.
+    pub fn set_address_problems(&self, problems: Vec<String>) {
+        *self.state.address_problems.lock() = problems;
     }
 
     /// When this node's certificate expires, if it has one.

@@ -24,7 +24,7 @@ mod unknown_samples;
 pub use counts::{ClusterCounts, NodeCounts, OfflinePartitions, PartitionCounts};
 pub use disks::Disk;
 pub use explain::Explanation;
-pub use findings::{Finding, Severity, count_repairs};
+pub use findings::{Finding, Severity, count_repairs, voter_rack_warning};
 pub use history::{History, HistoryPart, HistorySpan, Quantity, Samples, current};
 pub use history_query::{ClusterHistory, HistoryQuery};
 pub use incidents::{Incident, IncidentKind, Incidents, Subject};

@@ -68,6 +68,7 @@ impl Insight {
             }),
             settings: self.state.settings.clone(),
             security: (self.state.security)(),
+            address_problems: self.state.address_problems.lock().clone(),
             queue_problems: self.state.queues.problems(),
             remote: RemoteProblems {
                 failing: broker.failing_store_requests(),

@@ -58,6 +58,8 @@ pub struct NodeReport {
     pub settings: BTreeMap<String, SettingValue>,
     /// Its certificate and its callers.
     pub security: SecurityReport,
+    /// Why addresses that it advertises to clients do not work, one clause for each.
+    pub address_problems: Vec<String>,
     /// The problems of queues in the partitions that it leads.
     pub queue_problems: Vec<QueueProblem>,
     /// The problems of the remote logs that it leads.

@@ -28,6 +28,7 @@ mod roster;
 mod sender;
 mod session;
 mod shutdown;
+mod stalls;
 #[cfg(test)]
 mod tests;
 
@@ -43,3 +44,4 @@ pub use messages::{
 pub use pulses::{Pulses, UnknownSender};
 pub use report::{PeerReport, PulseReport, SessionOnly};
 pub use sender::{Echo, Pulse, PulseTiming};
+pub use stalls::STALL_WINDOW;

@@ -24,6 +24,7 @@ use quorate_types::{Bug, Incarnation, NodeId, is_injected};
 
 use crate::roster::{Member, Roster};
 use crate::sender::{Echo, Pulse, PulseTiming, Sender};
+use crate::stalls::Stalls;
 
 /// The minimum number of observers that must report a broker as silent before it is fenced.
 const MIN_WITNESSES: usize = 2;
@@ -44,6 +45,7 @@ pub struct Pulses {
     last_tick: Duration,
     /// When this process started or last resumed after a pause. It could not receive pulses before that time.
     awake_since: Duration,
+    pub(crate) stalls: Stalls,
 }
 
 impl Pulses {
@@ -58,6 +60,7 @@ impl Pulses {
             senders: BTreeMap::new(),
             last_tick: now,
             awake_since: now,
+            stalls: Stalls::default(),
         }
     }
 
@@ -112,6 +115,8 @@ impl Pulses {
         if self.was_paused(now) {
             self.awake_since = now;
         }
+        let delay = now.saturating_sub(self.last_tick + self.timing.interval);
+        self.stalls.on_tick(delay, now);
         self.last_tick = now;
 
         let silent: Vec<NodeId> = self
@@ -130,6 +135,7 @@ impl Pulses {
             silent: silent.clone(),
             term: self.image.applied().term,
             session: self.timing.session,
+            stalled: self.stalls.total(),
         };
         self.receivers().map(|to| (to, pulse(to))).collect()
     }

@@ -3,6 +3,7 @@
 //! Both are derived from *pulses*, the heartbeats that nodes send directly to each other. A broker has *vanished* if enough
 //! other brokers, the *witnesses*, report that they miss its pulses.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_types::NodeId;
@@ -23,6 +24,8 @@ pub struct PulseReport {
     pub peers: Vec<PeerReport>,
     /// The sorted pairs of running nodes in which the first node receives no pulses from the second.
     pub cut_links: Vec<(NodeId, NodeId)>,
+    /// For how long this node and each of its `peers` have stalled within the last [`STALL_WINDOW`](crate::STALL_WINDOW).
+    pub stalls: BTreeMap<NodeId, Duration>,
 }
 
 /// The reason why a vanished machine would be detected only when its session expires.
@@ -75,7 +78,14 @@ impl Pulses {
             had_false_alarm: sender.doublings(now) > 0,
             longest_gap: sender.gaps.longest(),
         });
+        let peer_stalls = self
+            .senders
+            .iter()
+            .map(|(node, sender)| (*node, sender.last.stalled));
         PulseReport {
+            stalls: peer_stalls
+                .chain([(self.me, self.stalls.total())])
+                .collect(),
             session: self.timing.session,
             silence,
             peers: peers.collect(),

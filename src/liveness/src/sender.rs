@@ -67,6 +67,8 @@ pub struct Pulse {
     pub term: Term,
     /// The sender's `broker-session-timeout`.
     pub session: Duration,
+    /// For how long the sender has stalled within the last [`STALL_WINDOW`](crate::STALL_WINDOW).
+    pub stalled: Duration,
 }
 
 /// The confirmation of a pulse, which is returned to the process that sent it.

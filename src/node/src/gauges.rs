@@ -351,9 +351,8 @@ impl Gauges {
             name,
             "Longest gap between heartbeats from another node in the last five minutes",
         );
-        let peers = self
-            .quorum
-            .with_pulses(|pulses, now| pulses.report(now).peers);
+        let report = self.quorum.with_pulses(|pulses, now| pulses.report(now));
+        let peers = report.peers;
         let label = |node| format!("node=\"{node}\"");
         for peer in &peers {
             out.value(name, &label(peer.node), peer.longest_gap.as_secs_f64());
@@ -367,6 +366,12 @@ impl Gauges {
         for peer in &peers {
             out.value(limits, &label(peer.node), peer.limit.as_secs_f64());
         }
+
+        out.single(
+            "quorate_stalled_seconds",
+            "Time within the last 30 s in which this node's process did not run, in stalls of at least 100 ms",
+            report.stalls.get(&self.me).map_or(0.0, |stalled| stalled.as_secs_f64()),
+        );
 
         let (vanished, false_alarms) = self.quorum.silence_counts();
         for (counter, help, count) in [

@@ -6,6 +6,7 @@
 //! To stop, the node hands over the leadership of its partitions and of the metadata quorum, disconnects its clients,
 //! closes the logs and writes the clean-shutdown marker.
 
+mod addresses;
 mod configs;
 mod error;
 mod gauges;

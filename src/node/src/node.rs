@@ -31,6 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, error, info, info_span, warn};
 
+use crate::addresses::check_addresses;
 use crate::configs::{
     broker_config, console, gateway_config, grpc_config, http_config, quorum_config, replica_loops,
 };
@@ -353,6 +354,13 @@ impl Node {
             spawn(info_span!("metrics"), metrics.clone().upkeep().boxed());
             count_events(quorum);
         }
+        let checks = check_addresses(
+            self.settings.clone(),
+            quorum.clone(),
+            insight.clone(),
+            tls_manager.clone(),
+        );
+        spawn(info_span!("addresses"), checks.boxed());
         spawn(info_span!("history"), insight.record_history().boxed());
 
         let links = run_links(gateway.clone(), self.directory.incarnation());

@@ -1,7 +1,7 @@
 //! Keeps a node's TLS state up to date. It reloads the credentials directory, applies the security policy from the
 //! metadata, and probes which other nodes accept TLS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ pub(crate) struct TlsManager {
     pub(crate) tls: NodeTls,
     me: NodeId,
     folder: PathBuf,
-    /// The host names and IP addresses that are advertised to clients.
-    advertised: Vec<String>,
+    /// The host names and IP addresses that are advertised to clients, except in addresses that are known not to work.
+    advertised: Arc<Mutex<BTreeSet<String>>>,
     /// The last probe of each node.
     probes: Arc<Mutex<BTreeMap<NodeId, ProbeOutcome>>>,
 }
@@ -56,18 +56,16 @@ impl TlsManager {
             .kafka_listeners
             .iter()
             .map(|listener| &listener.advertise);
-        let mut advertised: Vec<String> = listeners
+        let advertised = listeners
             .chain([&settings.advertise])
             .map(|endpoint| endpoint.host.clone())
             .collect();
-        advertised.sort();
-        advertised.dedup();
 
         let manager = Self {
             tls: NodeTls::new(&folder),
             me: settings.node_id,
             folder,
-            advertised,
+            advertised: Arc::new(Mutex::new(advertised)),
             probes: Arc::default(),
         };
 
@@ -97,8 +95,17 @@ impl TlsManager {
         }
     }
 
+    /// Replaces the hosts that the certificate should have, so that no advice names one that is wrong (OPS-50).
+    pub(crate) fn set_advertised_hosts(&self, hosts: Vec<String>) {
+        *self.advertised.lock() = hosts.into_iter().collect();
+    }
+
     fn with_remedy(&self, problem: impl std::fmt::Display) -> String {
-        let names = self.advertised.join(",");
+        let mut hosts = Vec::from_iter(self.advertised.lock().clone());
+        if hosts.is_empty() {
+            hosts.push("HOST".to_owned());
+        }
+        let names = hosts.join(",");
         format!(
             "{problem}; to create a credentials directory for this node, run `quorate cert create CERTS --node \
              {names}`"
@@ -134,12 +141,11 @@ impl TlsManager {
     /// Describes the problem if the certificate for clients lacks one of the advertised names.
     fn missing_names(&self) -> Option<String> {
         let [_, client_facing] = self.tls.certificates()?;
-        let missing = self
-            .advertised
-            .iter()
-            .find(|host| !client_facing.is_for(host))?;
+        let hosts = self.advertised.lock().clone();
+        let missing = hosts.iter().find(|host| !client_facing.is_for(host))?;
         Some(self.with_remedy(format!(
-            "clients will reject the certificate in {} because it lacks the advertised name {missing}",
+            "clients will reject the certificate in {} because it lacks the advertised name {missing}; if that name \
+             is wrong, correct `advertise` or `kafka-listen` instead of the certificate",
             self.folder.display()
         )))
     }

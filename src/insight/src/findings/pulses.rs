@@ -1,16 +1,48 @@
-//! Findings from the heartbeats that nodes exchange directly (pulses): broken links and mismatched session timeouts.
-//! This module also describes how quickly the cluster detects a *vanished* node, one whose pulses have stopped (M27).
+//! Findings from the heartbeats that nodes exchange directly (pulses): broken links, nodes that stall, and mismatched
+//! session timeouts. This module also describes how quickly the cluster detects a *vanished* node, one whose pulses have
+//! stopped (M27).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_liveness::{PulseReport, PulseTiming, Pulses, SessionOnly};
-use quorate_types::format_duration;
+use quorate_liveness::{PulseReport, PulseTiming, Pulses, STALL_WINDOW, SessionOnly};
+use quorate_types::{NodeId, format_duration};
 
 use super::{Evidence, Severity};
 use crate::incidents::Subject;
 use crate::insight::Insight;
 
+/// A node is reported if it has stalled for this much of [`STALL_WINDOW`].
+const MIN_STALLED: Duration = Duration::from_secs(6);
+/// It must also have stalled this many times as long as some other node, because a busy machine delays all of its nodes.
+const STALL_FACTOR: u32 = 3;
+
+/// The nodes that stall much more than others (OPS-49).
+fn stalling_nodes(mut stalls: BTreeMap<NodeId, Duration>) -> BTreeMap<NodeId, Duration> {
+    let least = stalls.values().min().copied().unwrap_or_default();
+    stalls.retain(|_, stalled| *stalled >= MIN_STALLED.max(least * STALL_FACTOR));
+    stalls
+}
+
 impl Evidence<'_> {
+    fn check_stalls(&mut self, mut stalls: BTreeMap<NodeId, Duration>) {
+        stalls.retain(|node, _| self.insight.is_up(self.image, *node));
+        for (node, stalled) in stalling_nodes(stalls) {
+            let what = format!("Node {node} keeps stalling");
+            let why = format!(
+                "Its process did not run for at least {} s of the last {} s. Writes to every partition with a replica on it \
+                 are delayed, including those that other nodes lead.",
+                stalled.as_secs(),
+                STALL_WINDOW.as_secs()
+            );
+            let advice = format!(
+                "Check its machine for CPU limits, CPU steal time, swapping and busy neighbors. Until then, `quorate broker \
+                 drain {node}` moves its replicas, if other nodes can take them."
+            );
+            self.add(Severity::Warning, Subject::Node(node), what, why, &advice);
+        }
+    }
+
     pub(super) fn check_pulses(&mut self) {
         let state = &self.insight.state;
         let me = state.me;
@@ -50,6 +82,8 @@ impl Evidence<'_> {
             let advice = "Set the same value on all nodes.";
             self.add(Severity::Warning, Subject::Cluster, what, why, advice);
         }
+
+        self.check_stalls(report.stalls);
     }
 }
 
@@ -94,9 +128,23 @@ fn describe_limits(report: &PulseReport) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use quorate_liveness::PeerReport;
-    use quorate_types::NodeId;
 
     use super::*;
+
+    #[test]
+    fn a_node_is_reported_only_if_it_stalls_much_more_than_another() {
+        let reported = |seconds: &[u64]| -> Vec<u32> {
+            let stalls = seconds.iter().copied().map(Duration::from_secs);
+            let nodes = stalling_nodes((1..).map(NodeId::new).zip(stalls).collect());
+            nodes.into_keys().map(NodeId::get).collect()
+        };
+
+        assert_eq!(reported(&[0, 20, 1]), [2]);
+        assert_eq!(reported(&[9, 20, 1]), [1, 2]);
+        for seconds in [&[0, 5, 0][..], &[8, 12, 7], &[20]] {
+            assert!(reported(seconds).is_empty(), "{seconds:?}");
+        }
+    }
 
     #[test]
     fn the_status_names_the_limits_that_have_grown() {
@@ -119,6 +167,7 @@ mod tests {
                 peer(5, 3_000, millis(500), false),
             ],
             cut_links: Vec::new(),
+            stalls: BTreeMap::new(),
         };
         assert_eq!(
             describe_limits(&report),

@@ -1,4 +1,4 @@
-//! Findings about running nodes whose replicas are not in sync (R6).
+//! Findings about running nodes whose replicas are not in sync (R6), and about topics with one replica.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_metadata::{BrokerState, DiskState};
 use quorate_types::NodeId;
-use quorate_types::words::{counted, duration, with_commas};
+use quorate_types::words::{counted, duration, topics as topics_in_words, with_commas};
 use tokio::time::timeout;
 
 use super::{Evidence, Severity};
@@ -85,6 +85,50 @@ fn millis(duration: Duration) -> String {
 }
 
 impl Evidence<'_> {
+    /// Reports the topics that have one replica although there are nodes for more (OPS-51).
+    pub(super) fn check_single_replicas(&mut self) {
+        let image = self.image;
+        let usable_nodes = image
+            .brokers()
+            .values()
+            .filter(|broker| broker.takes_replicas());
+        let factor = usable_nodes.count().min(3);
+        let mut names: Vec<_> = self
+            .counts
+            .unreplicated_topics
+            .iter()
+            .filter_map(|id| image.topic(*id))
+            .filter(|topic| {
+                topic
+                    .config
+                    .get("min.insync.replicas")
+                    .is_none_or(|value| value != "1")
+            })
+            .map(|topic| &topic.name)
+            .collect();
+        names.sort_unstable();
+
+        let what = match names[..] {
+            _ if factor < 2 => return,
+            [] => return,
+            [name] => format!("Topic {name} has only one replica"),
+            _ => format!(
+                "{} topics have only one replica",
+                with_commas(names.len() as u64)
+            ),
+        };
+        let why = format!(
+            "Each partition of {} is offline while its node is down, and loses its records if that disk fails.",
+            topics_in_words(names.iter().copied())
+        );
+        let advice = format!(
+            "Add replicas, as in `quorate topic alter {} --replication-factor {factor}`. If one replica is intended, set \
+             min.insync.replicas=1 on the topic for as long as it has one.",
+            names[0]
+        );
+        self.add(Severity::Warning, Subject::Cluster, what, why, &advice);
+    }
+
     /// Reports the replicas of an active node that are not in sync.
     pub(super) fn check_replicas(&mut self, node: NodeId) {
         let counts = self.counts.node(node);

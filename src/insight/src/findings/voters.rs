@@ -1,9 +1,10 @@
-//! Findings about the voters of the metadata quorum: too few of them are up, or `--controllers` lists are outdated.
+//! Findings about the voters of the metadata quorum: too few of them are up, most of them share a rack, or `--controllers`
+//! lists are outdated.
 
 use std::collections::BTreeSet;
 
 use quorate_balance::vote_candidates;
-use quorate_metadata::{BrokerMark, BrokerState};
+use quorate_metadata::{BrokerMark, BrokerState, MetadataImage};
 use quorate_types::NodeId;
 use quorate_types::words::{node_list, nodes, sentence};
 
@@ -12,6 +13,39 @@ use crate::incidents::Subject;
 
 /// The smallest number of voters that tolerates a failure.
 const TOLERANT_VOTERS: usize = 3;
+
+/// Describes the problem and its remedy if one rack has a majority of the `voters`, although they could be spread so that
+/// none has (OPS-51).
+pub fn voter_rack_warning(image: &MetadataImage, voters: &BTreeSet<NodeId>) -> Option<String> {
+    let rack_of = |node: NodeId| image.broker(node)?.rack.as_deref();
+    let members = |nodes: &BTreeSet<NodeId>, rack: &str| -> Vec<NodeId> {
+        let nodes = nodes.iter().copied();
+        nodes.filter(|node| rack_of(*node) == Some(rack)).collect()
+    };
+    let tolerated = voters.len() / 2;
+    let mut racks = voters.iter().filter_map(|node| rack_of(*node));
+    let rack = racks.find(|rack| members(voters, rack).len() > tolerated)?;
+    let neighbors = members(voters, rack);
+
+    let mut proposal = voters.clone();
+    for voter in &neighbors[tolerated..] {
+        let has_room = |node: &NodeId| {
+            rack_of(*node).is_some_and(|rack| members(&proposal, rack).len() < tolerated)
+        };
+        let successor = vote_candidates(image, &proposal)
+            .into_iter()
+            .find(has_room)?;
+        proposal.remove(voter);
+        proposal.insert(successor);
+    }
+
+    Some(format!(
+        "the metadata quorum stops if rack {rack} fails, because {} are a majority of the voters; spread them with \
+         `quorate cluster voters {}`",
+        nodes(neighbors, "and"),
+        node_list(&proposal)
+    ))
+}
 
 impl Evidence<'_> {
     pub(super) fn check_voters(&mut self) {
@@ -26,6 +60,16 @@ impl Evidence<'_> {
             return;
         }
         let voters = self.quorum.voting_nodes();
+        if let Some(warning) = voter_rack_warning(self.image, &voters) {
+            let what = "Most controllers are in the same rack".to_owned();
+            self.add(
+                Severity::Warning,
+                Subject::Cluster,
+                what,
+                sentence(&warning),
+                "",
+            );
+        }
         match voters.len() {
             1 => self.check_single_voter(&voters),
             _ => self.check_spare_voters(&voters),

@@ -338,3 +338,30 @@ fn an_exit_is_recent_for_one_session_and_a_silence_is_no_exit() {
     cluster.run(100);
     assert!(!has_just_exited(&cluster, 5));
 }
+
+#[test]
+fn every_node_knows_which_one_stalls() {
+    let mut cluster = Cluster::new(3);
+    let assert_stalls = |cluster: &Cluster, expected: [u64; 3]| {
+        for id in 1..=3 {
+            let stalls = cluster.pulses(id).report(cluster.now).stalls;
+            assert_eq!(
+                stalls.into_values().collect::<Vec<_>>(),
+                expected.map(millis)
+            );
+        }
+    };
+
+    for _ in 0..40 {
+        cluster.freeze(&[2], 200);
+        cluster.run(50);
+    }
+    assert_stalls(&cluster, [0, 8_000, 0]);
+
+    cluster.run(30_050);
+    assert_stalls(&cluster, [0, 0, 0]);
+
+    cluster.freeze(&[3], 20_000);
+    cluster.run(50);
+    assert_stalls(&cluster, [0, 0, 1_000]);
+}

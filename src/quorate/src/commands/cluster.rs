@@ -19,7 +19,9 @@ use quorate_types::NodeId;
 use serde_json::{Value, json};
 
 use crate::client::{client, client_failure};
-use crate::commands::broker::status::{address, mark_name, state_and_mark, state_name};
+use crate::commands::broker::status::{
+    address, kafka_addresses, mark_name, state_and_mark, state_name,
+};
 use crate::commands::cluster::args::ClusterCommand;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
@@ -118,6 +120,7 @@ pub(crate) fn print_brokers(global: &Global, cluster: &v1::DescribeClusterRespon
                     "mark": mark_name(broker.mark()),
                     "endpoint": address(broker.endpoint.as_ref()),
                     "internal_endpoint": address(broker.internal_endpoint.as_ref()),
+                    "kafka_endpoints": kafka_addresses(broker),
                     "rack": broker.rack,
                     "broker_epoch": broker.broker_epoch,
                     "leaders": broker.leaders,
@@ -131,13 +134,17 @@ pub(crate) fn print_brokers(global: &Global, cluster: &v1::DescribeClusterRespon
         return output::json(&rows);
     }
 
-    let columns: [Column<v1::BrokerDescription>; 7] = [
+    let columns: [Column<v1::BrokerDescription>; 9] = [
         Column::number("NODE", |broker| broker.node_id.to_string()),
         Column::words("STATE", state_and_mark),
         Column::words("CLIENT ADDRESS", |broker| address(broker.endpoint.as_ref())),
+        Column::words("KAFKA ADDRESS", |broker| {
+            output::list(kafka_addresses(broker).into_values())
+        }),
         Column::words("INTERNAL ADDRESS", |broker| {
             address(broker.internal_endpoint.as_ref())
         }),
+        Column::words("RACK", |broker| output::or_dash(broker.rack.as_ref())),
         Column::number("LEADERS", |broker| broker.leaders.to_string()),
         Column::number("REPLICAS", |broker| broker.replicas.to_string()),
         Column::number("OUT OF SYNC", |broker| broker.out_of_sync.to_string()),

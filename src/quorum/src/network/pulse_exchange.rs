@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_liveness::{Echo, Pulse, PulseTiming, UnknownSender};
+use quorate_liveness::{Echo, Pulse, PulseTiming, STALL_WINDOW, UnknownSender};
 use quorate_metadata::Broker;
 use quorate_net::{Connector, aligned_interval};
 use quorate_proto::internal as proto;
@@ -115,6 +115,7 @@ fn encode(pulse: &Pulse) -> proto::PulseMessage {
         }),
         term: pulse.term.get(),
         session_us: micros(pulse.session),
+        stalled_us: micros(pulse.stalled),
     }
 }
 
@@ -133,6 +134,7 @@ fn decode(message: proto::PulseMessage) -> Pulse {
         silent: message.silent.into_iter().map(NodeId::new).collect(),
         term: Term::new(message.term),
         session: Duration::from_micros(message.session_us).min(MAX_SESSION),
+        stalled: Duration::from_micros(message.stalled_us).min(STALL_WINDOW),
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_config::{EffectiveSetting, SettingSource, SettingValue};
 use quorate_gateway::Caller;
 use quorate_insight::{
     ClusterCounts, Finding, Incident, NodeReport, RemoteProblems, Severity, Storage, Subject,
-    count_repairs,
+    count_repairs, voter_rack_warning,
 };
 use quorate_metadata::{
     Broker, BrokerMark, BrokerState, ClusterEvent, DiskState, EventKind, EventSubject,
@@ -241,6 +241,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
         memory: report.memory,
         clock_offset_ms: report.clock_offset_ms,
         not_ready: report.not_ready,
+        address_problems: report.address_problems,
         storage: report.storage.map(storage),
         settings: settings.collect(),
         security: Some(quorate_wire::security_report_to_proto(
@@ -274,6 +275,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
         memory: description.memory,
         clock_offset_ms: description.clock_offset_ms,
         not_ready: description.not_ready,
+        address_problems: description.address_problems,
         storage: description.storage.map(|storage| Storage {
             logs: storage.logs,
             tiered_logs: storage.tiered_logs,
@@ -360,6 +362,11 @@ pub(crate) fn broker(
         state: broker_state(state).into(),
         endpoint: Some(endpoint_to_proto(&broker.client)),
         internal_endpoint: Some(endpoint_to_proto(&broker.internal)),
+        kafka_endpoints: broker
+            .listeners
+            .iter()
+            .map(|(name, endpoint)| (name.clone(), endpoint_to_proto(endpoint)))
+            .collect(),
         rack: broker.rack.clone(),
         broker_epoch: broker.epoch.to_signed(),
         leaders: node.leads,
@@ -386,7 +393,10 @@ pub(crate) fn broker_mark(mark: BrokerMark) -> v1::BrokerMark {
     }
 }
 
-pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
+pub(crate) fn quorum(
+    image: &MetadataImage,
+    description: &QuorumDescription,
+) -> v1::QuorumDescription {
     let member = |member: &QuorumMember| v1::QuorumMember {
         node_id: member.id.node.get(),
         directory_id: member.id.directory.to_string(),
@@ -404,6 +414,7 @@ pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
         purged_index: index(description.purged),
         outage: description.outage.clone(),
         controller_list_warning: description.controller_list_mismatch.clone(),
+        rack_warning: voter_rack_warning(image, &description.voting_nodes()),
     }
 }
 

@@ -188,7 +188,7 @@ impl Cluster for GrpcServices {
                     describe::broker(&image, &counts, broker, state, report)
                 })
                 .collect(),
-            quorum: Some(describe::quorum(&quorum)),
+            quorum: Some(describe::quorum(&image, &quorum)),
             applied_index: image.applied().index.to_signed(),
             topics: topics.collect(),
             node_id: self.me().get(),
@@ -306,7 +306,10 @@ impl Cluster for GrpcServices {
 
         let result = caller.replicas().set_voters(voters).await;
         result.map_err(into_status)?;
-        Ok(Response::new(describe::quorum(&self.insight().quorum())))
+        Ok(Response::new(describe::quorum(
+            &image,
+            &self.insight().quorum(),
+        )))
     }
 
     async fn describe_log(

@@ -2,6 +2,7 @@
 //!
 //! A broker's *mark* is its decommissioning state: whether it stays in service, is being drained, or is being removed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, Credentials};
@@ -49,6 +50,14 @@ pub(crate) fn address(endpoint: Option<&v1::Endpoint>) -> String {
         || "-".to_owned(),
         |endpoint| format!("{}:{}", endpoint.host, endpoint.port),
     )
+}
+
+/// The addresses that a broker advertises to Kafka clients, by listener name.
+pub(crate) fn kafka_addresses(broker: &v1::BrokerDescription) -> BTreeMap<&str, String> {
+    let endpoints = broker.kafka_endpoints.iter();
+    endpoints
+        .map(|(name, endpoint)| (name.as_str(), address(Some(endpoint))))
+        .collect()
 }
 
 /// Asks the node at an address why it is not ready. Returns its ID and the reason, or `None` if it is ready or does not

@@ -68,6 +68,7 @@ fn print(global: &Global, quorum: &v1::QuorumDescription) -> Outcome {
             "tolerated_failures": tolerated_failures,
             "controllers": controllers,
             "controller_list_warning": quorum.controller_list_warning,
+            "rack_warning": quorum.rack_warning,
         }));
     }
 
@@ -79,6 +80,9 @@ fn print(global: &Global, quorum: &v1::QuorumDescription) -> Outcome {
     ))?;
     if let Some(warning) = &quorum.controller_list_warning {
         output::notice(warning);
+    }
+    if let Some(warning) = &quorum.rack_warning {
+        output::notice(format!("warning: {warning}"));
     }
     Ok(())
 }
