@@ -1,5 +1,6 @@
 //! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
 
+mod bundle;
 mod certificates;
 mod expired_records;
 mod findings;

@@ -3,6 +3,7 @@
 mod backup;
 mod clients;
 mod deleted_topics;
+mod diagnostics;
 mod links;
 mod replicas;
 pub(crate) mod security;
@@ -596,6 +597,7 @@ impl Client {
         let request = v1::LogLevelRequest {
             node_id: node.map(NodeId::get),
             level,
+            recent_lines: false,
         };
         self.call(Resend::Allowed, |channel| {
             let message = request.clone();

@@ -12,7 +12,7 @@ use quorate_log::DataDirectory;
 use quorate_net::tls::NodeTls;
 use quorate_quorum::{QuorumConfig, SnapshotPolicy};
 use quorate_replication::Timing;
-use quorate_rpc::{GrpcConfig, LogControl};
+use quorate_rpc::{GrpcConfig, LogControl, RecentLog};
 use quorate_store::Store;
 use quorate_types::LoopCount;
 
@@ -46,12 +46,17 @@ pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayC
     }
 }
 
-pub(crate) fn grpc_config(settings: &NodeSettings, log_level: Option<LogControl>) -> GrpcConfig {
+pub(crate) fn grpc_config(
+    settings: &NodeSettings,
+    log_level: Option<LogControl>,
+    recent_log: Option<RecentLog>,
+) -> GrpcConfig {
     GrpcConfig {
         client_read_timeout: settings.receive_timeout,
         // Waiting group members may take half of the request limit.
         waiting_members: (settings.max_requests / 2).max(1),
         log_level,
+        recent_log,
     }
 }
 

@@ -21,4 +21,4 @@ mod tls;
 pub use error::NodeError;
 pub use node::{Node, NodeTools};
 pub use quorate_gateway::{CHECK_SCHEMA_COMMAND, serve_schema_check};
-pub use quorate_rpc::LogControl;
+pub use quorate_rpc::{LogControl, RecentLog};

@@ -21,7 +21,7 @@ use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{Quorum, QuorumHandle};
 use quorate_rpc::{
     ClientServices, ControlLink, ControllerService, GrpcServices, Identity, LogControl,
-    NodeServices, Peers, ReplicationLink, ReplicationService, TcpProber, serve_clients,
+    NodeServices, Peers, RecentLog, ReplicationLink, ReplicationService, TcpProber, serve_clients,
     serve_nodes,
 };
 use quorate_store::Store;
@@ -57,6 +57,8 @@ const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3600);
 pub struct NodeTools {
     /// Shows and changes the log level.
     pub log_level: Option<LogControl>,
+    /// Reads the latest log lines.
+    pub recent_log: Option<RecentLog>,
     /// The recorder of the process's metrics.
     pub metrics: Option<Metrics>,
     /// Overrides the minimum interval between the quorum confirmations that precede a denial of access (SEC-18). It is for
@@ -251,7 +253,7 @@ impl Node {
 
         let (gateway, insight, peers) =
             gateway_and_insight(&settings, &broker, &handle, &tls_manager, &tools);
-        let config = grpc_config(&settings, tools.log_level.clone());
+        let config = grpc_config(&settings, tools.log_level.clone(), tools.recent_log.clone());
         let grpc = GrpcServices::new(gateway.clone(), insight.clone(), peers.clone(), config);
         let services = NodeServices {
             quorum: handle.clone(),

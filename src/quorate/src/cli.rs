@@ -26,6 +26,7 @@ use crate::commands::security::args::{
 };
 use crate::commands::topic::args::{TopicCommand, topic_settings};
 use crate::commands::transaction::TransactionCommand;
+use crate::debug::DebugCommand;
 use crate::dev::args::DevArgs;
 use crate::global_args::{COMMON_HEADING, Global};
 use crate::server::args::ServerArgs;
@@ -212,6 +213,9 @@ pub enum Command {
     Bench(Box<BenchCommand>),
     /// Check whether a node is ready, and exit with code 1 if it is not
     Healthcheck(HealthcheckArgs),
+    /// Collect information for a bug report
+    #[command(subcommand, after_help = "Example:\n  quorate debug bundle")]
+    Debug(DebugCommand),
     /// Write man pages for all commands to a directory
     #[command(after_help = "Example:\n  quorate man ~/.local/share/man/man1")]
     Man {
@@ -267,6 +271,7 @@ pub fn command() -> clap::Command {
         ("produce", &["watch"]),
         ("consume", &["watch"]),
         ("bench", &["watch"]),
+        ("debug", &["watch"]),
         ("healthcheck", &["tls-dir", "watch"]),
         ("top", &["output", "watch"]),
     ] {

@@ -8,6 +8,7 @@ mod cli;
 mod client;
 mod commands;
 mod completion;
+mod debug;
 mod dev;
 mod failure;
 mod global_args;
@@ -157,6 +158,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::User(action) => commands::security::user::run(&global, action).await,
         Command::Acl(action) => commands::security::acl::run(&global, *action).await,
         Command::Quota(action) => commands::security::acl::run_quota(&global, action).await,
+        Command::Debug(action) => debug::run(&global, action).await,
         Command::Top => commands::top::run(&global).await,
         Command::Server(_) | Command::Completions { .. } | Command::Man { .. } => Ok(()),
         Command::Healthcheck(args) => commands::healthcheck::run(&global, args).await,

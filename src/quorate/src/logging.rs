@@ -1,5 +1,6 @@
 //! Sets up logging to stderr, as text or JSON. The levels can be changed while the node runs.
 
+mod recent;
 pub(crate) mod writer;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -9,12 +10,14 @@ use std::time::Duration;
 use std::{panic, thread};
 
 use quorate_config::SettingDefinition;
-use quorate_node::LogControl;
+use quorate_node::{LogControl, RecentLog};
 use quorate_types::InvalidValue;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
+use crate::logging::recent::{RecentLines, is_shareable};
 use crate::logging::writer::LogWriter;
 
 /// The argument of `quorate cluster log-level` that restores the levels that the node started with.
@@ -31,6 +34,7 @@ const NOISY_MODULE_LEVELS: [(&str, &str); 2] = [("openraft", "error"), ("sled", 
 pub(crate) struct Logging {
     initial_levels: String,
     filter: reload::Handle<EnvFilter, Registry>,
+    recent_lines: RecentLines,
 }
 
 impl Logging {
@@ -45,7 +49,11 @@ impl Logging {
     ) -> Result<Self, InvalidValue> {
         let (filter, handle) = reload::Layer::new(parse(levels)?);
         let log_writer = writer.clone();
-        let layer = fmt::layer().with_writer(move || log_writer.clone());
+        let recent_lines = RecentLines::default();
+        let recent_writer = recent_lines.clone();
+        let shareable_lines =
+            MakeWriterExt::with_filter(move || recent_writer.clone(), is_shareable);
+        let layer = fmt::layer().with_writer((move || log_writer.clone()).and(shareable_lines));
         let format = if json {
             layer
                 .json()
@@ -66,7 +74,14 @@ impl Logging {
         Ok(Self {
             initial_levels: levels.to_owned(),
             filter: handle,
+            recent_lines,
         })
+    }
+
+    /// Returns the function from which `quorate debug bundle` gets the latest log lines.
+    pub(crate) fn recent_log(&self) -> RecentLog {
+        let lines = self.recent_lines.clone();
+        Arc::new(move || lines.text())
     }
 
     /// Turns off openraft's logging while the node stops, because it would report every late call as an error.

@@ -8,7 +8,7 @@ use quorate_auth::Secret;
 use crate::failure::{Failure, Outcome};
 use crate::output;
 
-const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
+pub(crate) const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
 
 /// The value of `--user`.
 #[derive(Debug, Clone)]

@@ -220,6 +220,7 @@ pub(crate) async fn run(
     writer::describe_metrics();
     let tools = NodeTools {
         log_level: Some(logging.control()),
+        recent_log: Some(logging.recent_log()),
         metrics: Some(metrics),
         confirm_interval: None,
         schema_checker: Some(

@@ -23,4 +23,4 @@ pub use metrics::describe as describe_metrics;
 pub use replication::{Identity, ReplicationLink, ReplicationService};
 pub use server::{ClientServices, NodeServices, serve_clients, serve_nodes};
 pub use services::control::{ControlLink, ControllerService, TcpProber};
-pub use services::{GrpcConfig, GrpcServices, LogControl};
+pub use services::{GrpcConfig, GrpcServices, LogControl, RecentLog};

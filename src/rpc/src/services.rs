@@ -38,10 +38,15 @@ pub struct GrpcConfig {
     pub waiting_members: usize,
     /// Reads and changes the log level, if the process allows it.
     pub log_level: Option<LogControl>,
+    /// Reads the latest log lines, if the process keeps them.
+    pub recent_log: Option<RecentLog>,
 }
 
 /// Sets the process's log level if a value is passed. Returns the level that is now in effect.
 pub type LogControl = Arc<dyn Fn(Option<&str>) -> Result<String, InvalidValue> + Send + Sync>;
+
+/// Returns the process's latest log lines.
+pub type RecentLog = Arc<dyn Fn() -> String + Send + Sync>;
 
 impl Default for GrpcConfig {
     fn default() -> Self {
@@ -49,6 +54,7 @@ impl Default for GrpcConfig {
             client_read_timeout: Duration::from_secs(30),
             waiting_members: 8_192,
             log_level: None,
+            recent_log: None,
         }
     }
 }

@@ -139,6 +139,7 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
         row!("Cluster/SetVoters", SetVotersRequest {}, may(Alter)),
         row!("Cluster/WatchEvents", WatchEventsRequest {}, may(Describe)),
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32 }, may(DescribeConfigs)),
+        row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, recent_lines: true }, may(AlterConfigs)),
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, level: "info".to_owned() }, may(AlterConfigs)),
         row!("Cluster/SetFeature", SetFeatureRequest { level: 1u32 }, may(Alter)),
         row!("Cluster/Backup", BackupRequest {}, false),

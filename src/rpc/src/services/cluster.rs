@@ -349,7 +349,7 @@ impl Cluster for GrpcServices {
         request: Request<v1::LogLevelRequest>,
     ) -> Result<Response<v1::LogLevelResponse>, Status> {
         let caller = caller_of(&request)?;
-        if request.get_ref().level.is_some() {
+        if request.get_ref().level.is_some() || request.get_ref().recent_lines {
             caller
                 .authorize(Operation::AlterConfigs, Resource::CLUSTER)
                 .await
@@ -382,9 +382,14 @@ impl Cluster for GrpcServices {
         let result = control(request.get_ref().level.as_deref());
         let level =
             result.map_err(|error| error_status(ErrorCode::InvalidConfig, error.to_string()))?;
+        let recent_lines = match &self.config().recent_log {
+            Some(read) if request.get_ref().recent_lines => read(),
+            _ => String::new(),
+        };
         Ok(Response::new(v1::LogLevelResponse {
             node_id: self.me().get(),
             level,
+            recent_lines,
         }))
     }
 
