@@ -32,8 +32,10 @@ def serialize_lines(context, value):
 def remove_conflicts(case, query, choices):
     """Removes the parameters that exclude each other, which the document can say only in prose."""
     if case.method == "GET":
+        if "key" in query:
+            query.pop("key_base64", None)
         exclusive = [name for name in ("from", "offset", "timestamp_ms") if name in query]
-    elif "json" in (case.media_type or ""):
+    elif "ndjson" in (case.media_type or "") or isinstance(case.body, list):
         for name in ("key", "key_base64", "header", "timestamp_ms"):
             query.pop(name, None)
         return

@@ -9,3 +9,4 @@ mod log_tool;
 mod restore;
 mod schemas;
 mod terminal;
+mod topics;

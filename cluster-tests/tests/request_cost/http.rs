@@ -88,6 +88,10 @@ impl HttpProbes {
         self.add_valid(READ, "highest limit", read("limit=10000&wait_ms=30000"), 0);
         self.add_valid(READ, "by time", read("timestamp_ms=0"), 0);
         self.add_valid(READ, "event stream", events("from=earliest&limit=1"), 0);
+        self.add_valid(READ, "highest last", read("last=10000&encoding=json"), 0);
+        self.add_valid(READ, "longest key", read(&format!("key={long}")), 0);
+        self.add_valid(READ, "most conditions", read(&format!("where={}a=1", "a=1+or+".repeat(500))), 500);
+        self.add(READ, "longest filter", read(&format!("where={long}")));
         self.add(READ, "longest cursor", read(&format!("cursor={long}")));
         self.add(READ, "longest token", read(&format!("access_token={long}")));
         self.add(READ, "longest event ID", events("limit=1").header("last-event-id", long.as_str()));
@@ -140,6 +144,9 @@ impl HttpProbes {
         self.add(WRITE, "objects in an ignored field", with_field("topic", fill(r#"{"":0}"#)));
         self.add(WRITE, "objects in an unknown field", with_field("unknown", fill(r#"{"":0}"#)));
         self.add(WRITE, "objects as the key", with_field("key", fill(r#"{"":0}"#)));
+        self.add(WRITE, "objects as the value", lines(format!(r#"{{"value":[{}]}}"#, fill(r#"{"":0}"#))));
+        self.add(WRITE, "objects in a document", HttpRequest::write(NAME, "", JSON, format!(r#"{{"":[{}]}}"#, fill(r#"{"":0}"#))));
+        self.add(WRITE, "deepest document", HttpRequest::write(NAME, "", JSON, r#"{"":"#.repeat(max_bytes / 4)));
         self.add(WRITE, "deepest nesting", with_field("topic", "[".repeat(max_bytes)));
         self.add(WRITE, "longest field name", with_field(&"a".repeat(max_bytes), String::new()));
     }

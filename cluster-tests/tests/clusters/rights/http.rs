@@ -168,7 +168,9 @@ async fn quotas_slow_down_writes_and_reads(cluster: &DevCluster, actor: &Actor) 
     };
     let value = "x".repeat(RATE);
     send_three(HttpRequest::write(&actor.topic, "", "text/plain", value)).await;
-    send_three(HttpRequest::read(&actor.topic, "offset=3")).await;
+    // These reads return nothing, but the records that they skip count.
+    let skipping_read = HttpRequest::read(&actor.topic, "offset=3&partition=0&key=absent");
+    send_three(skipping_read).await;
 }
 
 async fn a_stream_ends_with_its_login(cluster: &DevCluster, actor: &Actor) {

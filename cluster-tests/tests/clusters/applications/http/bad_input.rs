@@ -113,6 +113,9 @@ async fn invalid_parameters_are_named(node: &Endpoint) {
         ("limit=10001", "limit"),
         ("wait_ms=30001", "wait_ms"),
         ("isolation=none", "isolation"),
+        ("encoding=hex", "json or text or base64"),
+        ("last=0", "last"),
+        ("where=(a", "not a valid filter"),
     ] {
         read_refused(node, HttpRequest::read(TOPIC, query), 400, says).await;
     }

@@ -5,5 +5,6 @@ mod browsers;
 mod events;
 mod gaps;
 mod reads;
+mod selection;
 mod turns;
 mod writes;
