@@ -1,4 +1,4 @@
-//! A single ACL, with Kafka's operations and resource types (SEC-21).
+//! ACLs, with Kafka's operations and resource types (SEC-21).
 
 use std::fmt;
 
@@ -349,5 +349,74 @@ impl fmt::Display for Acl {
             write!(f, " from {}", self.hosts)?;
         }
         Ok(())
+    }
+}
+
+/// The ACLs that one `quorate acl` command, or one form of the console, describes.
+#[derive(Debug, Clone)]
+pub struct AclSet<'a> {
+    /// The name of the principal, with or without the prefix `User:`.
+    pub principal: &'a str,
+    /// Whether the operations are allowed or denied.
+    pub permission: Permission,
+    /// The operations. Each must apply to at least one of the resources.
+    pub operations: Vec<Operation>,
+    /// The resources. Each must have at least one of the operations.
+    pub resources: Vec<Resource<'a>>,
+    /// How the names of the resources are compared. The cluster's name is always literal.
+    pub pattern: Pattern,
+    /// An address, a network, or `*`.
+    pub host: &'a str,
+}
+
+impl AclSet<'_> {
+    /// Returns one ACL for each pair of a resource and an operation that applies to it.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` for an invalid principal or host, and if an operation or a resource is in no pair.
+    pub fn expand(&self) -> Result<Vec<Acl>, RequestError> {
+        let name = self.principal.strip_prefix("User:");
+        let principal = Principal::in_acl(name.unwrap_or(self.principal))?;
+        let hosts: Hosts = self.host.parse()?;
+        if self.operations.is_empty() || self.resources.is_empty() {
+            return Err(invalid("choose at least one operation and one resource"));
+        }
+
+        let mut acls = Vec::new();
+        for &resource in &self.resources {
+            let supported = resource.kind.operations();
+            let applies = |operation: &&Operation| {
+                **operation == Operation::All || supported.contains(operation)
+            };
+            if !self.operations.iter().any(|operation| applies(&operation)) {
+                let names: Vec<String> = supported.iter().map(ToString::to_string).collect();
+                return Err(invalid(format!(
+                    "none of these operations applies to a {}; its operations are {}",
+                    resource.kind,
+                    names.join(", ")
+                )));
+            }
+
+            let pattern = match resource.kind {
+                ResourceType::Cluster => Pattern::Literal,
+                _ => self.pattern,
+            };
+            let operations = self.operations.iter().filter(applies);
+            acls.extend(operations.map(|operation| Acl {
+                pattern,
+                hosts: hosts.clone(),
+                permission: self.permission,
+                ..Acl::allow(principal.clone(), *operation, resource)
+            }));
+        }
+
+        for operation in &self.operations {
+            if acls.iter().all(|acl| acl.operation != *operation) {
+                return Err(invalid(format!(
+                    "the operation {operation} does not apply to any of the specified resources"
+                )));
+            }
+        }
+        Ok(acls)
     }
 }

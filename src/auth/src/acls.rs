@@ -70,7 +70,8 @@ impl Acls {
         by_name.flat_map(OrdMap::values).flatten()
     }
 
-    pub(crate) fn contains(&self, acl: &Acl) -> bool {
+    /// Whether exactly this ACL exists.
+    pub fn contains(&self, acl: &Acl) -> bool {
         let kinds = self.by_principal.get(&*acl.principal.normalized());
         let names = kinds.and_then(|kinds| kinds.get(&(acl.resource_type, acl.pattern)));
         let list = names.and_then(|names| names.get(&acl.name));

@@ -21,7 +21,7 @@ mod shared_limit;
 mod subject;
 mod tenant;
 
-pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
+pub use acl::{Acl, AclSet, Operation, Pattern, Permission, Resource, ResourceType};
 pub use acls::Acls;
 pub use change::{SecurityChange, UserChange};
 pub use der::DerElement;

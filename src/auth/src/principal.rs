@@ -99,7 +99,7 @@ impl fmt::Display for Principal {
 /// Quotes a name, if necessary, so that it is a single word in a shell command.
 pub fn shell_word(name: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-@".contains(letter);
-    if name.chars().all(is_plain) {
+    if !name.is_empty() && name.chars().all(is_plain) {
         return name.to_owned();
     }
     format!("'{}'", name.replace('\'', r"'\''"))

@@ -1,12 +1,12 @@
 //! `quorate acl` and `quorate quota`: manage the permissions and the throughput limits of clients.
 
 use quorate_auth::{
-    Acl, Hosts, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
+    Acl, AclSet, Operation, Pattern, Permission, QuotaKind, Resource, ResourceType,
 };
 use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
-use quorate_types::InvalidValue;
+use quorate_types::RequestError;
 use quorate_wire::{acl_to_proto, quota_entity_from_proto};
 use serde_json::json;
 
@@ -18,14 +18,7 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
 
 /// Expands the flags into ACLs: one for each pair of a resource and an operation that applies to it.
-fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, InvalidValue> {
-    let name = args.user.strip_prefix("User:").unwrap_or(&args.user);
-    let principal = Principal::in_acl(name).map_err(|error| error.message)?;
-    let hosts: Hosts = args
-        .host
-        .parse()
-        .map_err(|error: quorate_types::RequestError| error.message)?;
-
+fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, RequestError> {
     let flags = [
         (args.all, Operation::All),
         (args.read, Operation::Read),
@@ -54,43 +47,19 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, InvalidValue
     // `--cluster` without a value means the cluster resource. With a value, it selects the cluster to connect to.
     let cluster = (args.cluster.as_deref() == Some("")).then_some(Resource::CLUSTER);
 
-    let mut acls = Vec::new();
-    for resource in resources.chain(cluster) {
-        let applies = |operation: &&Operation| {
-            **operation == Operation::All || resource.kind.operations().contains(operation)
-        };
-        if !operations.iter().any(|operation| applies(&operation)) {
-            return Err(format!(
-                "none of these operations applies to a {}; its operations are {}",
-                resource.kind,
-                output::list(resource.kind.operations())
-            )
-            .into());
-        }
-
-        let is_prefix = args.prefix && resource != Resource::CLUSTER;
-        acls.extend(operations.iter().filter(applies).map(|operation| Acl {
-            pattern: if is_prefix {
-                Pattern::Prefixed
-            } else {
-                Pattern::Literal
-            },
-            hosts: hosts.clone(),
-            permission,
-            ..Acl::allow(principal.clone(), *operation, resource)
-        }));
-    }
-
-    match operations
-        .iter()
-        .find(|operation| acls.iter().all(|acl| acl.operation != **operation))
-    {
-        Some(unused) => Err(format!(
-            "the operation {unused} does not apply to any of the specified resources"
-        )
-        .into()),
-        None => Ok(acls),
-    }
+    let set = AclSet {
+        principal: &args.user,
+        permission,
+        operations,
+        resources: resources.chain(cluster).collect(),
+        pattern: if args.prefix {
+            Pattern::Prefixed
+        } else {
+            Pattern::Literal
+        },
+        host: &args.host,
+    };
+    set.expand()
 }
 
 async fn existing_acls(global: &Global) -> Result<Vec<Acl>, Failure> {
@@ -104,7 +73,7 @@ async fn existing_acls(global: &Global) -> Result<Vec<Acl>, Failure> {
 
 pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
     let parse = |args, permission| {
-        acls(args, permission).map_err(|reason| Failure::usage("nothing was changed", reason))
+        acls(args, permission).map_err(|error| Failure::usage("nothing was changed", error.message))
     };
     let (rules, change, verb): (_, fn(v1::Acl) -> Change, _) = match &command {
         AclCommand::Allow(args) => (parse(args, Permission::Allow)?, Change::AddAcl, "added"),
