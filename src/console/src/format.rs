@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use maud::{Html, html};
-use quorate_types::words::{duration, sentence, with_commas};
-use quorate_types::{ByteSize, ErrorCode, Timestamp};
+use quorate_types::words::{counted, duration, sentence, with_commas};
+use quorate_types::{ByteSize, ErrorCode, Timestamp, format_bytes};
 
 /// Formats an error message as a sentence. An authorization error starts with a user name, so it is not capitalized.
 pub(crate) fn error_sentence(code: ErrorCode, message: &str) -> String {
@@ -39,6 +39,15 @@ pub(crate) fn with_code(text: &str) -> Html {
 /// Formats a byte count with three significant digits, such as `248 GB` or `5.91 TB`.
 pub(crate) fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string()
+}
+
+/// Formats a size that is a setting exactly, and in binary units as the manual does: `1 GiB` or `1,048,588 bytes`.
+pub(crate) fn setting_size(bytes: u64) -> String {
+    let text = format_bytes(bytes);
+    match text.find(char::is_alphabetic) {
+        Some(unit) => format!("{} {}", &text[..unit], &text[unit..]),
+        None => counted(bytes, "byte", "bytes"),
+    }
 }
 
 /// Formats a number, abbreviating it to three significant digits from 10,000 on, such as `2.88 M`.
@@ -144,6 +153,14 @@ mod tests {
         let json = r#"{"z":1.50,"a": ["x, {y}", {}, []], "q":"\"\\"}"#;
         let lines = "{\n  \"z\": 1.50,\n  \"a\": [\n    \"x, {y}\",\n    {},\n    []\n  ],\n  \"q\": \"\\\"\\\\\"\n}";
         assert_eq!(indented(json), lines);
+    }
+
+    #[test]
+    fn a_setting_is_exact_and_has_a_binary_unit() {
+        assert_eq!(
+            [0, 64 << 10, 1 << 30, 1_048_588].map(setting_size),
+            ["0 bytes", "64 KiB", "1 GiB", "1,048,588 bytes"]
+        );
     }
 
     #[test]

@@ -108,6 +108,7 @@ pub enum Command {
     /// List, drain and remove nodes (a broker is a node)
     #[command(
         subcommand,
+        visible_alias = "node",
         after_help = "Examples:\n  \
             quorate broker list\n  \
             quorate broker remove 4 --wait"
@@ -320,7 +321,7 @@ fn with_command_tip(mut error: clap::Error) -> clap::Error {
     };
     let tip: &'static str = match name {
         "status" | "health" | "info" => "to see the cluster's health, run `quorate cluster status`",
-        "node" | "nodes" => "to list the nodes, run `quorate broker list` (a broker is a node)",
+        "nodes" => "to list the nodes, run `quorate node list`",
         "consume" => "to read records, run `quorate consume TOPIC`",
         "produce" => "to write records, run `quorate produce TOPIC`",
         "seek" => "to move a group's offsets, run `quorate group reset-offsets GROUP`",
@@ -443,7 +444,7 @@ mod tests {
     fn commands_with_a_different_name_here_get_a_tip() {
         for (line, tip) in [
             ("status", "`quorate cluster status`"),
-            ("node list", "`quorate broker list`"),
+            ("nodes", "`quorate node list`"),
             ("topic consume t", "`quorate consume TOPIC`"),
             ("topic produce t", "`quorate produce TOPIC`"),
             ("cluster info", "`quorate cluster status`"),
@@ -453,6 +454,18 @@ mod tests {
         ] {
             let message = typed(line).unwrap_err();
             assert!(message.contains(tip), "{message}");
+        }
+    }
+
+    #[test]
+    fn the_terms_of_the_manual_are_aliases() {
+        let parsed = |line| format!("{:?}", typed(line).unwrap().command);
+        for (alias, line) in [
+            ("node drain 4", "broker drain 4"),
+            ("cluster nodes", "cluster brokers"),
+            ("cluster controllers 1,3,4", "cluster voters 1,3,4"),
+        ] {
+            assert_eq!(parsed(alias), parsed(line));
         }
     }
 

@@ -12,7 +12,7 @@ use quorate_types::words::{counted, duration, sentence, with_commas};
 use super::{NotFound, parts};
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
-use crate::format::{short_number, size, time, with_code};
+use crate::format::{setting_size, short_number, size, time, with_code};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
 /// The maximum number of rows in a list (console U4).
@@ -261,7 +261,7 @@ fn figures(link: &LinkDescription) -> Html {
         ""
     };
     let rate_limit = html! { @match link.link.settings.max_rate {
-        Some(rate) => { "At most " (size(rate)) "/s on each node" }
+        Some(rate) => { "At most " (setting_size(rate)) "/s on each node" }
         None => "No limit",
     } };
     let (progress, time_left) = first_copy(link);

@@ -105,7 +105,8 @@ fn full_in(reports: &Reports, node: NodeId) -> Option<Duration> {
 /// Renders the table of all nodes. In a large cluster, those that are down come first.
 pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports) -> Html {
     let counts = console.insight().counts(image);
-    let controller = console.insight().controller();
+    let active_controller = console.insight().controller();
+    let voters = console.insight().quorum().voters;
     let mut brokers: Vec<&Broker> = image.brokers().values().collect();
     let is_up = |broker: &&Broker| console.insight().is_up(image, broker.node);
     brokers.sort_by_key(|broker| (is_up(broker), broker.node));
@@ -126,7 +127,8 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
                 tr {
                     td {
                         (node_link(broker.node))
-                        @if controller == Some(broker.node) { " " span.q { "controller" } }
+                        @if active_controller == Some(broker.node) { " " span.q { "active controller" } }
+                        @else if voters.iter().any(|voter| voter.id.node == broker.node) { " " span.q { "controller" } }
                     }
                     td { (broker_state(console, image, broker)) }
                     td.n { (with_commas(node_counts.leads.into())) }
@@ -149,8 +151,8 @@ fn quorum_table(quorum: &QuorumDescription) -> Html {
     let row = |member: &QuorumMember, is_voter: bool| {
         let is_leader = quorum.leader == Some(member.id);
         let role = match (is_leader, is_voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
+            (true, _) => "active controller",
+            (false, true) => "controller",
             (false, false) => "observer",
         };
         let lag = member

@@ -19,7 +19,7 @@ use super::readers::{self, Reader, readers};
 use super::topic_frame::{TopicTab, frame};
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
-use crate::format::{error_sentence, size, time, with_code};
+use crate::format::{error_sentence, setting_size, size, time, with_code};
 use crate::layout::{Page, Regions, Tab, replica_legend, replica_on};
 
 /// The maximum number of partitions that are listed individually (console U4).
@@ -72,7 +72,7 @@ pub(super) fn setting_value(name: &str, kind: &TopicValue, value: &str) -> Strin
         Err(_) | Ok(NO_LIMIT) if is_time || is_size => "no limit".to_owned(),
         Ok(millis) if is_time && millis < 1_000 => format!("{millis} ms"),
         Ok(millis) if is_time => duration(Duration::from_millis(millis)),
-        Ok(bytes) if is_size => size(bytes),
+        Ok(bytes) if is_size => setting_size(bytes),
         _ => value.to_owned(),
     }
 }

@@ -24,17 +24,23 @@ pub enum ClusterCommand {
         protection: bool,
     },
     /// List the nodes with their state, addresses, and numbers of leaders and replicas
-    #[command(after_help = "Example:\n  quorate cluster brokers --output json")]
+    #[command(
+        visible_alias = "nodes",
+        after_help = "Example:\n  quorate cluster brokers --output json"
+    )]
     Brokers,
     /// Show the metadata quorum's leader, voters and observers, and their replication progress
     #[command(after_help = "Example:\n  quorate cluster quorum")]
     Quorum,
     /// Show or change the controllers: the nodes that vote in the metadata quorum
-    #[command(after_help = "Examples:\n  \
+    #[command(
+        visible_alias = "controllers",
+        after_help = "Examples:\n  \
         quorate cluster voters\n  \
         quorate cluster voters 1,3,4\n\n\
         One change can add, remove and replace voters while clients keep working. A majority of \
-        the present voters must be running. Nodes that lose their vote remain in the cluster.")]
+        the present voters must be running. Nodes that lose their vote remain in the cluster."
+    )]
     Voters {
         /// The 1, 3 or 5 nodes that are to vote. They must be active, and not being drained or
         /// removed
