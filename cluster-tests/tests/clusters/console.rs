@@ -3,6 +3,7 @@
 mod browser;
 mod copies;
 mod schemas;
+mod security;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -4,6 +4,7 @@
 //! A form's fields are encoded like a URL query, so they are parsed into a [`PageUrl`].
 
 mod offsets;
+mod security;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -281,6 +282,8 @@ fn page_of(action: &str, form: &PageUrl, error: &FormError) -> String {
             };
             PageUrl::parse(&page).with("to", to)
         }
+        "create-user" | "set-password" | "delete-user" | "add-acl" | "remove-acl" | "set-quota"
+        | "remove-quota" => forms::security::preview_url(action, form),
         _ => "/topics".to_owned(),
     }
 }
@@ -305,6 +308,13 @@ pub(crate) async fn act(
         "reset-offsets" => offsets::reset_offsets(&console, &form).await,
         "alter-group" => alter_group(&console, &form).await,
         "delete-group" => delete_group(&console, &form).await,
+        "create-user" => security::create_user(&console, &form).await,
+        "set-password" => security::set_password(&console, &form).await,
+        "delete-user" => security::delete_user(&console, &form).await,
+        "add-acl" => security::add_acl(&console, &form).await,
+        "remove-acl" => security::remove_acl(&console, &form).await,
+        "set-quota" => security::set_quota(&console, &form).await,
+        "remove-quota" => security::remove_quota(&console, &form).await,
         "abort-transaction" => match abort_transaction(&console, &form).await {
             Ok(()) => Ok("/".to_owned()),
             Err(error) => return refusal(&console, &error.reason, "/"),
@@ -325,6 +335,9 @@ pub(crate) async fn act(
             (StatusCode::CONFLICT, HtmlResponse(html.into_string())).into_response()
         }
         // The form's page no longer exists, for example because the topic was deleted.
+        Err(_not_found) if url.path().starts_with("/security/") => {
+            refusal(&console, &reason, "/security")
+        }
         Err(_not_found) => refusal(&console, &reason, "/topics"),
     }
 }

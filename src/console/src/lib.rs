@@ -97,6 +97,7 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         "/events",
         "/failover",
         "/security",
+        "/security/{page}",
         "/find",
     ];
     let router = pages.into_iter().fold(Router::new(), |router, path| {

@@ -91,6 +91,9 @@ fn check_permission(console: &Console, segments: &[&str]) -> Result<(), NotFound
         ["groups", group, "settings"] => (Operation::DescribeConfigs, Resource::group(group)),
         ["groups", group, ..] => (Operation::Describe, Resource::group(group)),
         ["topics", topic, "settings"] => (Operation::DescribeConfigs, Resource::topic(topic)),
+        ["security", "set-quota" | "remove-quota"] => {
+            (Operation::DescribeConfigs, Resource::CLUSTER)
+        }
         _ => return Ok(()),
     };
 
@@ -122,7 +125,7 @@ async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page,
         ["clients"] => Ok(clients::page(console, url).await),
         ["events"] => Ok(events::page(console, url)),
         ["failover"] => Ok(failover::page(console, url).await),
-        ["security"] => Ok(security::page(console).await),
+        ["security"] => Ok(security::page(console, url).await),
         ["find"] => Ok(topics::find(console, url.get("q").unwrap_or_default())),
         _ => forms::page(console, url, &Form::new(url)).await,
     }

@@ -34,6 +34,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
     let topic_alone = |operation| actor.has(Topic, Describe) && actor.has(Topic, operation);
     let topic = |operation| enters && topic_alone(operation);
     let group = |operation| enters && actor.has(Group, operation);
+    let cluster = |operation| enters && actor.has(Cluster, operation);
     let mut all = vec![
         ("GET /login", true), ("POST /logout", true), ("GET /assets/{name}", true), ("GET /healthz", true), ("GET /readyz", true),
         ("GET /topics/{topic}", topic_alone(Describe)),
@@ -55,6 +56,16 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /failover/stop-writing", actor.has(Cluster, Alter)),
         ("POST /do/abort-transaction producer=0&epoch=0", actor.has(Cluster, Alter)),
         ("POST /do/create-topic name={topic}", enters && actor.may_create()),
+        ("POST /do/create-user user={topic}&password={password}&password-again={password}", cluster(Alter)),
+        ("POST /do/create-user user={group}&super=on&password={password}&password-again={password}", false),
+        ("POST /do/set-password user={topic}&password={password}&password-again={password}", cluster(Alter)),
+        ("POST /do/delete-user user={topic}&confirm={topic}", cluster(Alter)),
+        ("POST /do/add-acl user=other&permission=allow&create=on&cluster=on&group={group}&read=on", cluster(Alter)),
+        (r#"POST /do/remove-acl acl={"principal":"other","resource_type":"group","pattern":"literal","name":"{group}","hosts":"*","operation":"read","permission":"allow"}"#, cluster(Alter)),
+        ("GET /security/set-quota", cluster(DescribeConfigs)),
+        ("GET /security/remove-quota?user=other", cluster(DescribeConfigs)),
+        ("POST /do/set-quota user=other&producer-byte-rate=1MiB", cluster(AlterConfigs)),
+        ("POST /do/remove-quota user=other", cluster(AlterConfigs)),
         ("POST /do/produce value=a", topic_alone(Write)),
         ("POST /do/produce value=1&value_schema=rights-numbers", topic_alone(Write)),
         ("POST /do/produce value=1&value_schema=other", false),
@@ -68,7 +79,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
     ];
     let general = [
         "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
-        "GET /links", "GET /links/{link}", "GET /security", "GET /find?q=rights", "GET /metrics",
+        "GET /links", "GET /links/{link}", "GET /security", "GET /security/add-acl", "GET /find?q=rights", "GET /metrics",
     ];
     all.splice(..0, general.map(|request| (request, enters)));
     let with_any_right = ["GET /", "GET /topics", "GET /registry", "HEAD /live", "POST /search/stop"];
@@ -93,6 +104,7 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
         let filled = row
             .replace("{topic}", &actor.topic)
             .replace("{group}", &actor.group)
+            .replace("{password}", PASSWORD)
             .replace("{link}", "old")
             .replace("{node}", "1");
         let words: Vec<&str> = filled.split(' ').collect();

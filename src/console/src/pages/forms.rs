@@ -1,8 +1,10 @@
 //! The pages with forms that change something, and the previews of those changes (console U5).
 
+mod command;
 pub(super) mod group_settings;
 mod offsets;
 mod produce;
+pub(crate) mod security;
 mod settings;
 
 use maud::{Html, html};
@@ -11,6 +13,7 @@ use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::words::counted;
 use quorate_types::{GroupId, PartitionId};
 
+use self::command::CommandLine;
 use super::topic_frame::{TopicTab, frame};
 use super::{NotFound, check_permission};
 use crate::address::{PageUrl, segment};
@@ -39,6 +42,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl, form: &Form) -> Resul
         ["groups", group, "reset"] => offsets::reset(console, group, form).await,
         ["groups", group, "settings"] => group_settings::page(console, group, url, form),
         ["groups", group, "delete"] => delete_group(console, group, form),
+        ["security", action] => security::page(console, action, url, form),
         _ => Err(NotFound("There is no such page.".to_owned())),
     }
 }
@@ -242,7 +246,7 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, NotF
         action: "delete-group",
         button: "Delete the group",
         is_dangerous: true,
-        command: &format!("quorate group delete {name}"),
+        command: &CommandLine::new("group delete").argument(name).finish(),
     };
 
     let body = html! {

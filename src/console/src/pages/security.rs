@@ -1,13 +1,17 @@
-//! The security page: the mode, the nodes' certificates, recent clients, denied requests and the ACLs (SEC-4).
+//! The security page: the mode, the nodes' certificates, users, ACLs, quotas, denied requests and recent clients (SEC-4).
+
+mod lists;
 
 use std::collections::BTreeMap;
 
 use maud::{Html, html};
-use quorate_auth::{Mode, Security, SecurityReport};
+use quorate_auth::{Mode, SecurityReport};
+use quorate_config::ConsoleMode;
 use quorate_insight::NodeReport;
 use quorate_types::NodeId;
-use quorate_types::words::{counted, sentence};
+use quorate_types::words::sentence;
 
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::{time, with_code};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state, truncated};
@@ -15,7 +19,7 @@ use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state, tru
 /// The maximum number of rows in each table (console U4).
 const MAX_ROWS: usize = 100;
 
-pub(crate) async fn page(console: &Console) -> Page {
+pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
     let (security, mode) = console.gateway().security();
     let reports = console.insight().reports().await;
     let by_node = |report: &'_ NodeReport| (report.node, report.security.clone());
@@ -32,13 +36,26 @@ pub(crate) async fn page(console: &Console) -> Page {
     };
     let title = html! { "Security is " (security.policy) };
 
+    let filter = url.get("q").unwrap_or_default();
+    let controls = html! { form.row action="/security" {
+        input type="search" name="q" value=(filter) aria-label="Filter users, ACLs and quotas by name" placeholder="Filter by name";
+        @if console.config().mode == ConsoleMode::On {
+            a.btn href="/security/create-user" { "Create a user" }
+            a.btn href="/security/add-acl" { "Add ACLs" }
+            a.btn href="/security/set-quota" { "Set a quota" }
+        }
+    } };
+
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("head", "", &heading(&title, &subtitle, None)))
         (regions.add("certificates", "panel", &certificates(&nodes)))
+        (controls)
+        (regions.add("users", "panel", &lists::user_table(console, &security, filter)))
+        (regions.add("acls", "panel", &lists::acl_table(console, &security, filter)))
+        (regions.add("quotas", "panel", &lists::quota_table(console, &security, filter)))
         (regions.add("refusals", "panel", &refusals(&nodes)))
         (regions.add("callers", "panel", &callers(&nodes)))
-        (regions.add("rights", "panel", &permissions(&security)))
     };
     Page::new("Security", Tab::Security, regions, body)
 }
@@ -129,28 +146,6 @@ fn callers(nodes: &[(NodeId, SecurityReport)]) -> Html {
         &["Principal", "Address", "Authentication", "TLS"],
         rows.collect(),
         "No clients have connected.",
-    )
-}
-
-fn permissions(security: &Security) -> Html {
-    let super_users = security.users.iter().filter(|(_, user)| user.is_super);
-    let rules = super_users
-        .map(|(name, _)| format!("{name} is a super user"))
-        .chain(security.acls.iter().map(ToString::to_string));
-    let rows = rules
-        .take(MAX_ROWS + 1)
-        .map(|rule| html! { td.wrap { (rule) } });
-
-    let users = counted(security.users.len() as u64, "user", "users");
-    let title = format!(
-        "{users}, {}",
-        counted(security.acls.len() as u64, "ACL", "ACLs")
-    );
-    table(
-        &title,
-        &["Permission"],
-        rows.collect(),
-        "Add users with `quorate user create` and ACLs with `quorate acl allow`.",
     )
 }
 

@@ -7,6 +7,7 @@ use quorate_config::{ConsoleMode, GroupSetting, GroupSettings};
 use quorate_types::GroupId;
 use quorate_types::words::sentence;
 
+use super::command::CommandLine;
 use super::settings::{comparison, to_stored, value_form};
 use super::{Change, hidden, post, static_page};
 use crate::address::{PageUrl, segment};
@@ -104,7 +105,10 @@ fn change(
         action: "alter-group",
         button: "Apply the change",
         is_dangerous: false,
-        command: &format!("quorate group alter {id} --config {}={to}", setting.name),
+        command: &CommandLine::new("group alter")
+            .argument(id.as_str())
+            .option("config", &format!("{}={to}", setting.name))
+            .finish(),
     };
     post(form, &change, &fields)
 }

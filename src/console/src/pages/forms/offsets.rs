@@ -9,6 +9,7 @@ use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{GroupId, PartitionId};
 
+use super::command::CommandLine;
 use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
 use crate::address::segment;
 use crate::console::Console;
@@ -167,18 +168,21 @@ pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<
         }
         Some(Ok((target, changes))) => {
             let value = format_target(target);
-            let flag = match target {
-                OffsetTarget::Earliest => "--to-earliest".to_owned(),
-                OffsetTarget::Latest => "--to-latest".to_owned(),
-                OffsetTarget::Time(_) => format!("--to-timestamp {value}"),
-                OffsetTarget::Offset(_) => format!("--to-offset {value}"),
-                OffsetTarget::Shift(_) => format!("--shift-by {value}"),
+            let command = CommandLine::new("group reset-offsets")
+                .argument(name)
+                .option("topic", topic_name);
+            let command = match target {
+                OffsetTarget::Earliest => command.flag("to-earliest"),
+                OffsetTarget::Latest => command.flag("to-latest"),
+                OffsetTarget::Time(_) => command.option("to-timestamp", &value),
+                OffsetTarget::Offset(_) => command.option("to-offset", &value),
+                OffsetTarget::Shift(_) => command.option("shift-by", &value),
             };
             let change = Change {
                 action: "reset-offsets",
                 button: "Reset the offsets",
                 is_dangerous: true,
-                command: &format!("quorate group reset-offsets {name} --topic {topic_name} {flag}"),
+                command: &command.finish(),
             };
 
             let content = html! {
