@@ -110,6 +110,11 @@ async fn a_refused_form_comes_back_as_it_was_sent() {
     for shown in ["value=\"a b\"", "value=\"7\"", "role=\"alert\""] {
         assert!(refused.contains(shown), "{shown}: {refused}");
     }
+    for settings in ["retention.ms", "retention.ms=soon"] {
+        let refused = send("create-topic", &format!("name=a&settings={settings}")).await;
+        let field = format!("{settings}</textarea><span class=\"bad\"");
+        assert!(refused.contains(&field), "{refused}");
+    }
     // A setting may have a unit.
     let ask = |to: &str| format!("GET /topics/{TOPIC}/settings?change=retention.ms&to={to}\n{own}");
     let preview = answer_to(node, &ask("3d")).await;
@@ -267,7 +272,8 @@ const PAGES: [(&str, &str); 15] = [
 ];
 
 /// Pages of the link, the group, the queue, the subject and the topic that the test creates.
-const MORE_PAGES: [(&str, &str); 10] = [
+const MORE_PAGES: [(&str, &str); 11] = [
+    ("create-topic", "/create-topic"),
     ("link", "/links/old"),
     ("group", "/groups/readers"),
     ("group-settings", "/groups/readers/settings"),
@@ -349,6 +355,30 @@ async fn every_page_is_clean_in_light_in_dark_and_on_a_phone() {
         assert!(shown.as_u64() > Some(20), "{name} without JavaScript");
     }
     writer.finish().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs chromium"]
+async fn a_topic_is_created_with_settings() {
+    let cluster = DevCluster::start(BINARY, 1).await;
+    let mut browser = Browser::start().await;
+    let node = &cluster.addresses[0];
+    browser.open(&format!("http://{node}/create-topic")).await;
+
+    let fields = "document.querySelector('form.change').elements";
+    let settings = json!("retention.ms=3d\n\nsegment.bytes = 64MiB\n");
+    browser
+        .value(&format!(
+            "{fields}.name.value = 'orders'; {fields}.settings.value = {settings}"
+        ))
+        .await;
+    browser.click("Create").await;
+
+    browser.wait_for_text("64 MiB").await;
+    let topic = cluster.client().describe_topic("orders").await.unwrap();
+    assert_eq!(topic.partitions.len(), 1);
+    let page = answer_to(node, &format!("GET /topics/orders/settings\nHost: {node}")).await;
+    assert!(page.contains("title=\"259200000\""), "{page}");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use axum::response::{Html as HtmlResponse, IntoResponse, Redirect, Response};
 use maud::html;
 use percent_encoding::percent_decode;
 use quorate_broker::ProduceCall;
+use quorate_config::convert_units;
 use quorate_gateway::{ChangeMode, NewTopic, Retries, Spread, TopicKey, with_retries};
 use quorate_metadata::Topic;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
@@ -62,11 +63,30 @@ fn topic_path(name: &str) -> String {
     format!("/topics/{}", segment(name))
 }
 
+/// Parses the settings of a new topic. As on the command line, durations and sizes may have units.
+fn topic_settings(form: &PageUrl) -> Result<BTreeMap<String, String>, FormError> {
+    let lines = form.get("settings").unwrap_or_default().lines();
+    let mut settings = BTreeMap::new();
+    for line in lines.filter(|line| !line.trim().is_empty()) {
+        let Some((name, value)) = line.split_once('=') else {
+            let reason = "each line must have the form KEY=VALUE, such as retention.ms=3d";
+            return Err(FormError::at("settings", reason));
+        };
+        let name = name.trim();
+        settings.insert(
+            name.to_owned(),
+            convert_units(name, value.trim().to_owned()),
+        );
+    }
+    Ok(settings)
+}
+
 async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let new_topic = NewTopic {
         name: form.get("name").unwrap_or_default().to_owned(),
         partitions: number(form, "partitions")?,
         replication_factor: number(form, "replicas")?,
+        config: topic_settings(form)?,
         ..NewTopic::default()
     };
     let path = topic_path(&new_topic.name);
@@ -78,6 +98,7 @@ async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormE
             ErrorCode::InvalidTopic | ErrorCode::TopicAlreadyExists => Some("name"),
             ErrorCode::InvalidPartitions => Some("partitions"),
             ErrorCode::InvalidReplicationFactor => Some("replicas"),
+            ErrorCode::InvalidConfig => Some("settings"),
             _ => None,
         },
         reason: error_sentence(error.code, &error.message),

@@ -109,15 +109,16 @@ fn static_page(title: String, tab: Tab, body: Html) -> Page {
 fn create_topic(form: &Form) -> Page {
     let fields = html! {
         (form.field("name", "Name", &html! { input name="name" value=(form.value("name", "")) required maxlength="249" pattern="[A-Za-z0-9._\\-]+" title="Letters, digits, dots, dashes and underscores"; }))
-        (form.field("partitions", "Partitions", &html! { input name="partitions" type="number" min="1" max="10000" value=(form.value("partitions", "6")) required; }))
+        (form.field("partitions", "Partitions", &html! { input name="partitions" type="number" min="1" max="10000" value=(form.value("partitions", "1")) required; }))
         (form.field("replicas", "Replicas per partition", &html! { input name="replicas" type="number" min="1" max="32" value=(form.value("replicas", "")) placeholder="Default: 3, or fewer if there are fewer nodes"; }))
+        (form.field("settings", "Settings, one KEY=VALUE per line", &html! { textarea name="settings" rows="3" spellcheck="false" placeholder="retention.ms=3d" { (form.value("settings", "")) } }))
     };
 
     let change = Change {
         action: "create-topic",
         button: "Create",
         is_dangerous: false,
-        command: "quorate topic create NAME --partitions 6",
+        command: "quorate topic create NAME --partitions N --config KEY=VALUE",
     };
 
     let body = html! {
