@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use maud::{Html, html};
 use quorate_auth::Principal;
+use quorate_config::ConsoleMode;
 use quorate_gateway::{
     ClientList, ClientLoad, ClientOrder, ClientQuery, Clients, ListedClient, Measure,
 };
 use quorate_link::printable;
 use quorate_types::words::{nodes, rate, sentence, with_commas};
 
+use super::forms::security::quotas::{self, Rates};
 use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::size;
@@ -69,7 +71,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
     let body = html! {
         (regions.add("head", "", &head))
         (regions.add("principals", "panel", &principals_table(&list, url)))
-        (regions.add("clients", "panel", &clients_table(&list, url)))
+        (regions.add("clients", "panel", &clients_table(console, &list, url)))
     };
     Page {
         refresh_interval: REFRESH_INTERVAL,
@@ -124,8 +126,15 @@ fn client_row(client: &ListedClient) -> Html {
     }
 }
 
-fn clients_table(list: &ClientList, url: &PageUrl) -> Html {
+fn quota_link(client: &ListedClient) -> Html {
+    html! { @if let Some(entity) = client.quota_entity() {
+        a.act href=(quotas::url("set-quota", &entity, &Rates::new())) aria-label={ "Limit " (entity) } { "Limit" }
+    } }
+}
+
+fn clients_table(console: &Console, list: &ClientList, url: &PageUrl) -> Html {
     let command = list.clients.first().and_then(ListedClient::quota_command);
+    let may_change = console.config().mode == ConsoleMode::On;
     html! {
         header { h2 { "Busiest clients" } }
         @if let Some(command) = command {
@@ -135,9 +144,12 @@ fn clients_table(list: &ClientList, url: &PageUrl) -> Html {
             thead { tr {
                 th { "Principal" } th { "Client ID" } th { "Address" } th { "Protocol" }
                 (load_headings(url))
-                th { "Software" }
+                th { "Software" } th {}
             } }
-            tbody { @for client in &list.clients { tr { (client_row(client)) } } }
+            tbody { @for client in &list.clients { tr {
+                (client_row(client))
+                td { @if may_change { (quota_link(client)) } }
+            } } }
         } }
         @if list.is_truncated {
             p.more.q { "Showing the first " (MAX_CLIENTS) " clients. Select a principal, or use " code { "quorate client list" } "." }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_auth::{Principal, shell_word};
+use quorate_auth::{Principal, QuotaEntity, QuotaName, shell_word};
 use quorate_link::printable;
 use quorate_types::NodeId;
 
@@ -127,9 +127,9 @@ pub struct ListedClient {
 }
 
 impl ListedClient {
-    /// A shell command that limits what the client does most. If its client ID is empty or cannot be typed, the command
-    /// limits the whole principal. `None` if the principal is not known.
-    pub fn quota_command(&self) -> Option<String> {
+    /// The user and client ID of a quota that limits this client. If its client ID is empty or cannot be typed, the quota
+    /// is for the whole principal. `None` if the principal is not known.
+    pub fn quota_entity(&self) -> Option<QuotaEntity> {
         let ClientKey {
             principal,
             client_id,
@@ -139,10 +139,23 @@ impl ListedClient {
             return None;
         }
 
+        let client_id = if !client_id.is_empty() && printable(client_id) == **client_id {
+            QuotaName::Named(Arc::clone(client_id))
+        } else {
+            QuotaName::Absent
+        };
+        let user = QuotaName::Named(principal.as_str().into());
+        Some(QuotaEntity::client(user, client_id))
+    }
+
+    /// A shell command that limits what the client does most, with a quota for its [`Self::quota_entity`].
+    pub fn quota_command(&self) -> Option<String> {
+        let entity = self.quota_entity()?;
+
         // With `=`, a name that begins with a dash is not taken for a flag.
-        let user = shell_word(&printable(principal.as_str()));
+        let user = shell_word(&printable(self.key.principal.as_str()));
         let mut command = format!("quorate quota set --user={user}");
-        if !client_id.is_empty() && printable(client_id) == **client_id {
+        if let QuotaName::Named(client_id) = &entity.client_id {
             command += &format!(" --client-id={}", shell_word(client_id));
         }
 
