@@ -253,6 +253,7 @@ fn of_queue_messages() -> Vec<Vec<u8>> {
     let release = work::Message::Release(work::Release {
         ids: vec![1, 2, u64::MAX],
         delay_ms: Some(20_000),
+        reason: "timed out".to_owned(),
     });
     let record = internal::QueuedRecord {
         topic_id: vec![1; 16].into(),
@@ -260,6 +261,7 @@ fn of_queue_messages() -> Vec<Vec<u8>> {
         offset: i64::MAX,
     };
     let acknowledge = session::Message::Acknowledge(session::Acknowledge {
+        reason: "timed out".to_owned(),
         request_id: 1,
         r#type: session::Type::Reject.into(),
         delay_ms: None,
@@ -367,6 +369,7 @@ fn queue_entries(partition: TopicPartition) -> [Vec<Command>; 2] {
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
         holds_until: Some(Offset::new(8)),
+        retry: 1,
         dead: Some(DeadCause::Rejected),
     };
     let update = QueueUpdate {

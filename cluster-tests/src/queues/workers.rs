@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use quorate_proto::v1::work_request::{Message as Request, Outcome, Release};
+use quorate_proto::v1::work_request::{Message as Request, Outcome, Reject, Release};
 use quorate_proto::v1::work_response::{Confirmation, Delivery, Message as Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -297,14 +297,21 @@ impl Worker {
 fn outcome(action: WorkAction, ids: Vec<u64>) -> Request {
     match action {
         WorkAction::Accept => Request::Accept(Outcome { ids }),
-        WorkAction::Reject => Request::Reject(Outcome { ids }),
+        WorkAction::Reject => Request::Reject(Reject {
+            ids,
+            reason: String::new(),
+        }),
         WorkAction::Release => Request::Release(Release {
             ids,
-            delay_ms: None,
+            ..Release::default()
         }),
         WorkAction::ReleaseFor(delay) => {
             let delay_ms = Some(delay.as_millis() as u32);
-            Request::Release(Release { ids, delay_ms })
+            Request::Release(Release {
+                ids,
+                delay_ms,
+                reason: String::new(),
+            })
         }
         WorkAction::Keep | WorkAction::Crash => unreachable!("{action:?} has no outcome"),
     }

@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             println!("{value} (delivery {})", job.delivery_count);
             let outcome = match value.as_ref() {
                 "later" => worker.release([job.id], Some(Duration::from_secs(5))),
-                "bad" => worker.reject([job.id]),
+                "bad" => worker.reject_with_reason([job.id], "the job is bad"),
                 _ => worker.accept([job.id]),
             };
             if let Err(error) = outcome.await {

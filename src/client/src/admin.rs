@@ -99,7 +99,7 @@ impl Client {
     }
 
     /// Like [`Self::call`], for a call on which a node may work for `duration` before it responds.
-    async fn call_slow<T, F>(
+    pub(crate) async fn call_slow<T, F>(
         &self,
         resend: Resend,
         duration: Duration,

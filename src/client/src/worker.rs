@@ -5,6 +5,7 @@
 //! - [`task`] reads the call's responses, and joins again through another node when the call breaks.
 //! - [`outcome`] reports the answers to the application.
 
+mod admin;
 pub(crate) mod outcome;
 mod state;
 mod task;
@@ -105,7 +106,7 @@ impl Worker {
 
     /// Reports that records have been processed. Once this outcome is stored, they are never delivered again.
     pub fn accept(&self, ids: impl IntoIterator<Item = DeliveryId>) -> PendingOutcome {
-        self.send(OutcomeKind::Accept, ids)
+        self.send(OutcomeKind::Accept, ids, "")
     }
 
     /// Returns records to the queue, which counts as a failed delivery. They are delivered again after `delay` (at most
@@ -115,22 +116,46 @@ impl Worker {
         ids: impl IntoIterator<Item = DeliveryId>,
         delay: Option<Duration>,
     ) -> PendingOutcome {
-        self.send(OutcomeKind::Release(delay), ids)
+        self.release_with_reason(ids, delay, "")
+    }
+
+    /// Like [`Self::release`]. If this was a record's last attempt, its dead letter carries the first 1,024 bytes of `reason`.
+    pub fn release_with_reason(
+        &self,
+        ids: impl IntoIterator<Item = DeliveryId>,
+        delay: Option<Duration>,
+        reason: &str,
+    ) -> PendingOutcome {
+        self.send(OutcomeKind::Release(delay), ids, reason)
     }
 
     /// Gives up records that cannot be processed. They go to the queue's dead-letter topic, if it has one.
     pub fn reject(&self, ids: impl IntoIterator<Item = DeliveryId>) -> PendingOutcome {
-        self.send(OutcomeKind::Reject, ids)
+        self.reject_with_reason(ids, "")
+    }
+
+    /// Like [`Self::reject`]. The dead letters carry the first 1,024 bytes of `reason`.
+    pub fn reject_with_reason(
+        &self,
+        ids: impl IntoIterator<Item = DeliveryId>,
+        reason: &str,
+    ) -> PendingOutcome {
+        self.send(OutcomeKind::Reject, ids, reason)
     }
 
     /// Restarts the [`QueueRecord::lock_duration`] of records. They still need an outcome, even if the renewal fails.
     pub fn renew(&self, ids: impl IntoIterator<Item = DeliveryId>) -> PendingOutcome {
-        self.send(OutcomeKind::Renew, ids)
+        self.send(OutcomeKind::Renew, ids, "")
     }
 
-    fn send(&self, kind: OutcomeKind, ids: impl IntoIterator<Item = DeliveryId>) -> PendingOutcome {
+    fn send(
+        &self,
+        kind: OutcomeKind,
+        ids: impl IntoIterator<Item = DeliveryId>,
+        reason: &str,
+    ) -> PendingOutcome {
         let ids: Vec<DeliveryId> = ids.into_iter().collect();
-        self.shared.lock().send_outcome(kind, &ids)
+        self.shared.lock().send_outcome(kind, &ids, reason)
     }
 
     /// Asks for no further records. Call it before the last outcomes, because each outcome makes room for another record.

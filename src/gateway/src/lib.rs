@@ -41,6 +41,10 @@ pub use groups::offsets::MAX_OFFSETS;
 pub use groups::patterns::PatternMatches;
 pub use groups::queues::describe::QueueInspector;
 pub use groups::queues::peer_requests::QueuePeerHandler;
+pub use groups::queues::receipts::{
+    Receipt, ReceiptOutcome, ReceiveRequest, ReceivedRecord, WorkerPool,
+};
+pub use groups::queues::retries::RetriedLetters;
 pub use groups::queues::worker::{Deliveries, QueueFetch, SHORT_QUEUE_WAIT, Worker};
 pub use leaders::LeadersVersion;
 pub use links::inspector::LinkInspector;
@@ -58,7 +62,7 @@ pub use logs::reader::responses::{FetchPermits, ReadResponse};
 pub use logs::reader::{PartitionReader, READ_PERMITS, StreamReaders};
 pub use logs::skipping::RecordFormat;
 pub use name_pattern::{Alphabet, NamePattern};
-pub use quorate_queue::{Acknowledgments, Delivery};
+pub use quorate_queue::{AcknowledgeType, Acknowledgments, Delivery};
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use schemas::changes::DeletionTarget;
 pub use schemas::checker::{CHECK_SCHEMA_COMMAND, serve_schema_check};

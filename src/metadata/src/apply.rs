@@ -143,6 +143,7 @@ impl<'a> PendingImage<'a> {
             Command::AlterGroupSettings(alter) => self.alter_group_settings(alter),
             Command::CommitOffsets { commits } => self.commit_offsets(commits),
             Command::StartQueue(start) => self.start_queue(start),
+            Command::RetryDeadLetters(retry) => self.retry_dead_letters(retry),
             Command::UpdateQueues { updates } => self.update_queues(updates),
             Command::ReportExpiries { reports } => self.count_expiries(reports),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(*count),

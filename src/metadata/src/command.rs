@@ -20,7 +20,7 @@ use crate::codec::code_by_name;
 use crate::command::group::{
     AlterGroup, AlterGroupSettings, ExpiryReport, OffsetCommit, RefusedItem,
 };
-use crate::command::queue::{QueueUpdate, StartQueue};
+use crate::command::queue::{QueueUpdate, RetryDeadLetters, StartQueue};
 use crate::command::remote::{AlterRemoteLog, RestoreTopic, StoreChange};
 use crate::command::transaction::{TransactionChange, TransactionResult};
 use crate::features::{MAX_LEVEL, MIN_LEVEL};
@@ -413,6 +413,8 @@ pub enum Command {
     },
     /// Stores where a queue starts in topics in which it has no position yet (Q15).
     StartQueue(StartQueue),
+    /// Has a queue deliver the records of dead letters again (Q20).
+    RetryDeadLetters(RetryDeadLetters),
     /// Stores the progress of queues in partitions that the proposer leads (Q2). A refused update does not affect the
     /// others.
     UpdateQueues {

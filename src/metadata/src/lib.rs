@@ -27,7 +27,8 @@ pub use command::group::{
     MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
 pub use command::queue::{
-    OpenRecordChanges, PartitionStart, QueueBase, QueueUpdate, StartQueue, TopicStart,
+    OpenRecordChanges, PartitionStart, QueueBase, QueueUpdate, RetryDeadLetters, StartQueue,
+    TopicStart,
 };
 pub use command::remote::{AlterRemoteLog, RemoteChange, RestoreTopic, StoreChange};
 pub use command::transaction::{

@@ -1,5 +1,7 @@
 //! Composes the letters for the records that a queue has given up (Q10, KIP-1191).
 
+use std::collections::BTreeMap;
+
 use quorate_auth::{AclIdentity, Tenant};
 use quorate_config::{ACCEPTS_DEAD_LETTERS, MAX_BATCH_BYTES};
 use quorate_metadata::{DeadCause, MetadataImage, OpenRecord, Topic};
@@ -9,8 +11,9 @@ use quorate_types::{Offset, PartitionId, RequestError, Timestamp, TopicName, Top
 
 use crate::chunks::Source;
 use crate::logs::LoadId;
+use crate::reason::FailureReason;
 
-const HEADER_PREFIX: &str = "__dlq.errors.";
+pub(crate) const HEADER_PREFIX: &str = "__dlq.errors.";
 /// The header of a letter that lacks the key, value and headers of its record. Its value says why.
 const OMITTED_HEADER: &str = "__dlq.errors.record.omitted";
 /// An upper bound for the size of a record's encoding without its content.
@@ -86,6 +89,8 @@ pub struct DeadLetterJob {
     pub user: Option<AclIdentity>,
     /// The dead records. The transaction may leave some of them for the next one.
     pub records: Vec<(Offset, OpenRecord)>,
+    /// The reasons that workers have given for some of them (Q19).
+    pub reasons: BTreeMap<Offset, FailureReason>,
     /// The tenant that is charged for the reads and writes.
     pub tenant: Tenant,
 }
@@ -219,10 +224,15 @@ impl DeadLetters {
             ("delivery.count", open.deliveries.to_string()),
             ("message", format!("the record {reason}")),
         ];
-        let headers = values.into_iter().map(|(name, value)| RecordHeader {
-            key: format!("{HEADER_PREFIX}{name}"),
-            value: Some(value.into()),
-        });
+        let worker_reason = self.job.reasons.get(&offset);
+        let worker_reason = worker_reason.map(|reason| ("reason", reason.as_str().to_owned()));
+        let headers = values
+            .into_iter()
+            .chain(worker_reason)
+            .map(|(name, value)| RecordHeader {
+                key: format!("{HEADER_PREFIX}{name}"),
+                value: Some(value.into()),
+            });
         headers.collect()
     }
 }

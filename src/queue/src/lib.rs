@@ -1,5 +1,5 @@
 //! Queues (share groups, KIP-932): the leader of a partition hands out each record to one of many workers, and delivers
-//! it again until a worker has accepted it or it has failed too often. The crate's README specifies the rules (Q1 to Q17).
+//! it again until a worker has accepted it or it has failed too often. The crate's README specifies the rules (Q1 to Q20).
 //!
 //! A [`Dispatcher`] has the state of all queues on one node. It takes the requests of workers, the results of its
 //! [jobs](Job) and the time, and leaves further jobs and [notices](Notice) for its caller. The crate performs no I/O and
@@ -12,7 +12,9 @@ mod dead_letters;
 mod dispatcher;
 mod jobs;
 mod logs;
+mod reason;
 mod reservations;
+mod retries;
 mod share;
 mod starts;
 mod status;
@@ -26,7 +28,9 @@ pub use dispatcher::queue::session::{Acknowledgments, PendingAnswers, Session, o
 pub use dispatcher::{Dispatcher, NodeState};
 pub use jobs::{Answer, AnswerId, Job, JobResult, Notice, ReadJob, ReadKind, StartJob};
 pub use logs::{LoadId, LogWatch, LogWatcher};
+pub use reason::FailureReason;
 pub use reservations::other_leaders;
+pub use retries::{LetterScan, RetryPlan};
 pub use share::attempts::SessionEnd;
 pub use share::partition::{AcknowledgeType, DiscardCause, WorkerSession};
 pub use share::reads::BacklogLimits;

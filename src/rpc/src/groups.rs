@@ -4,6 +4,7 @@ mod describe;
 pub(crate) mod heartbeat;
 pub(crate) mod offsets;
 mod pages;
+mod queue_admin;
 mod settings;
 
 use quorate_macros::boxed_methods;
@@ -118,6 +119,24 @@ impl Groups for GrpcServices {
     ) -> Result<Response<v1::GroupSettings>, Status> {
         let caller = caller_of(&request)?;
         let result = settings::alter(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn create_queue(
+        &self,
+        request: Request<v1::CreateQueueRequest>,
+    ) -> Result<Response<v1::CreateQueueResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = queue_admin::create(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn retry_dead_letters(
+        &self,
+        request: Request<v1::RetryDeadLettersRequest>,
+    ) -> Result<Response<v1::RetryDeadLettersResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = queue_admin::retry_dead_letters(request.get_ref(), &caller).await;
         result.map(Response::new).map_err(into_status)
     }
 

@@ -3,10 +3,14 @@
 //! Each call has one task. It keeps the worker in the group, and has a *session* at every node that leads a partition of
 //! the worker's topics. Sessions use the internal `Queues` service, or the same messages without a network if this node
 //! is the leader.
+//!
+//! The workers of the HTTP API are such calls too, which `pool` keeps between requests (Q18).
 
 mod call;
 mod in_flight;
 mod membership;
+pub(crate) mod pool;
+mod receipts;
 pub(crate) mod service;
 mod session;
 mod sessions;

@@ -23,6 +23,7 @@ use quorate_types::{InvalidValue, NodeId};
 
 use crate::forwarding::peers::Peers;
 use crate::producer::forwarding::{LeaderStreams, ProduceForwarder};
+use crate::queues::pool::PooledWorkers;
 use crate::subscribe::shutdown::Subscriptions;
 
 /// Maximum number of fetches in progress on all `FetchStream` calls. Each takes 2 to 3 KiB.
@@ -74,6 +75,7 @@ struct SharedState {
     waiting_heartbeats: SharedLimit,
     streamed_fetches: SharedLimit,
     subscriptions: Subscriptions,
+    pooled_workers: PooledWorkers,
     transaction_writes: ProduceForwarder,
     last_plan: LastPlan,
     /// Held while a backup is encoded and sent, because each needs as much memory as the encoded image.
@@ -92,6 +94,7 @@ impl GrpcServices {
                 waiting_heartbeats: SharedLimit::new(config.waiting_members),
                 streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
                 subscriptions: Subscriptions::default(),
+                pooled_workers: PooledWorkers::default(),
                 last_plan: LastPlan::default(),
                 backup_turn: tokio::sync::Mutex::default(),
                 config,
@@ -137,6 +140,10 @@ impl GrpcServices {
 
     pub(crate) fn subscriptions(&self) -> &Subscriptions {
         &self.state.subscriptions
+    }
+
+    pub(crate) fn pooled_workers(&self) -> &PooledWorkers {
+        &self.state.pooled_workers
     }
 
     /// Ends all `Subscribe` and `Work` calls, and waits until their members have left their groups. Otherwise their partitions

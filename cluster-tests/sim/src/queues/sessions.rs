@@ -242,6 +242,7 @@ impl World {
         let item = Acknowledgments {
             partition,
             ranges: vec![(offset..offset.next(), kind)],
+            reason: None,
         };
         let now = self.now;
         let result = self.with_dispatcher(node, |dispatcher, oracle| {

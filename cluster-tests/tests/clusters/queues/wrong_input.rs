@@ -10,7 +10,7 @@ use futures::future::join_all;
 use quorate_client::{ClientError, ErrorCode, OffsetToCommit, RecordHeader};
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::Join as SubscribeJoin;
-use quorate_proto::v1::work_request::{Join, Message as Request, Outcome, Release};
+use quorate_proto::v1::work_request::{Join, Message as Request, Outcome, Reject, Release};
 use quorate_types::{DELIVER_AT_HEADER, Offset, PartitionId};
 use tonic::{Code, Status};
 
@@ -33,10 +33,13 @@ async fn assert_not_locked(call: &mut WorkCall, id: u64) {
     let outcomes = [
         Request::Renew(Outcome { ids: ids() }),
         accept(id),
-        Request::Reject(Outcome { ids: ids() }),
+        Request::Reject(Reject {
+            ids: ids(),
+            reason: String::new(),
+        }),
         Request::Release(Release {
             ids: ids(),
-            delay_ms: None,
+            ..Release::default()
         }),
     ];
     for outcome in outcomes {

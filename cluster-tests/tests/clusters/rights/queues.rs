@@ -14,7 +14,7 @@ use quorate_client::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
-use quorate_proto::v1::work_request::{Join, Message as Request, Outcome};
+use quorate_proto::v1::work_request::{Join, Message as Request, Outcome, Reject};
 use quorate_types::Endpoint;
 use tonic::{Code, Status};
 
@@ -40,7 +40,11 @@ async fn accept_next(call: &mut WorkCall) -> Result<(), Status> {
 
 async fn reject_next(call: &mut WorkCall) {
     let ids = vec![call.delivery().await.unwrap().id];
-    let error = call.ask(Request::Reject(Outcome { ids })).await.unwrap();
+    let reason = String::new();
+    let error = call
+        .ask(Request::Reject(Reject { ids, reason }))
+        .await
+        .unwrap();
     assert_eq!(error, None);
 }
 

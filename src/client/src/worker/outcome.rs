@@ -6,11 +6,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_proto::v1::work_request::{Message, Outcome, Release};
+use quorate_proto::v1::work_request::{Message, Outcome, Reject, Release};
 use tokio::sync::oneshot;
 
 use crate::error::ClientError;
 use crate::worker::types::DeliveryId;
+
+/// A node ignores the rest of a reason.
+const MAX_REASON_BYTES: usize = 1_024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OutcomeKind {
@@ -22,14 +25,16 @@ pub(super) enum OutcomeKind {
 }
 
 impl OutcomeKind {
-    pub(super) fn to_message(self, ids: Vec<u64>) -> Message {
+    pub(super) fn to_message(self, ids: Vec<u64>, reason: &str) -> Message {
+        let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
         match self {
             Self::Accept => Message::Accept(Outcome { ids }),
             Self::Release(delay) => Message::Release(Release {
                 ids,
                 delay_ms: delay.map(|delay| u32::try_from(delay.as_millis()).unwrap_or(u32::MAX)),
+                reason,
             }),
-            Self::Reject => Message::Reject(Outcome { ids }),
+            Self::Reject => Message::Reject(Reject { ids, reason }),
             Self::Renew => Message::Renew(Outcome { ids }),
         }
     }

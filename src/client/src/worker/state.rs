@@ -176,7 +176,12 @@ impl WorkerState {
         }
     }
 
-    pub(super) fn send_outcome(&mut self, kind: OutcomeKind, ids: &[DeliveryId]) -> PendingOutcome {
+    pub(super) fn send_outcome(
+        &mut self,
+        kind: OutcomeKind,
+        ids: &[DeliveryId],
+        reason: &str,
+    ) -> PendingOutcome {
         let (promise, pending) = OutcomePromise::new();
         let mut ids_to_send = Vec::with_capacity(ids.len());
         for &id in ids {
@@ -196,7 +201,7 @@ impl WorkerState {
 
         if let Some(call) = &mut self.call {
             for ids in ids_to_send.chunks(MAX_RECORDS as usize) {
-                call.send(kind.to_message(ids.to_vec()));
+                call.send(kind.to_message(ids.to_vec(), reason));
             }
         }
         pending

@@ -22,6 +22,15 @@ pub enum QueueStart {
     Latest,
 }
 
+impl QueueStart {
+    pub(super) fn to_proto(self) -> i32 {
+        match self {
+            Self::Earliest => v1::Position::Earliest.into(),
+            Self::Latest => v1::Position::Latest.into(),
+        }
+    }
+}
+
 /// Options of a [`Worker`](crate::Worker). [`WorkerOptions::new`] sets the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkerOptions {
@@ -65,15 +74,11 @@ impl WorkerOptions {
 
     /// The first message of a call.
     pub(super) fn to_join(&self, previous_member_id: Option<String>) -> v1::work_request::Join {
-        let start = self.start.map(|start| match start {
-            QueueStart::Earliest => v1::Position::Earliest,
-            QueueStart::Latest => v1::Position::Latest,
-        });
         v1::work_request::Join {
             group: self.group.clone(),
             previous_member_id,
             topics: self.topics.clone(),
-            start: start.map(Into::into),
+            start: self.start.map(QueueStart::to_proto),
             max_records: self.max_records,
             client_id: self.client_id.clone(),
             receive_limit_bytes: u32::try_from(MESSAGE_BYTES).unwrap_or(u32::MAX),

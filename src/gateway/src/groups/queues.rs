@@ -13,6 +13,8 @@ pub(crate) mod describe;
 mod driver;
 mod other_leaders;
 pub(crate) mod peer_requests;
+pub(crate) mod receipts;
+pub(crate) mod retries;
 mod start_turns;
 pub(super) mod starts;
 pub(crate) mod state;

@@ -1,5 +1,6 @@
 //! Stores the progress of queues (Q2). Each update of a command is validated separately.
 
+mod retries;
 mod starts;
 
 use std::sync::Arc;
@@ -59,6 +60,7 @@ impl PendingImage<'_> {
             update: update.id,
             next: update.next,
             open,
+            retries: old_state.map_or(0, |state| state.retries),
             counts: update.counts,
         };
         let start = state.start().into();

@@ -1,4 +1,4 @@
-//! The commands that start queues (Q15), and with which partition leaders store their progress (Q2).
+//! The commands that start queues (Q15), store their progress (Q2) and retry their dead letters (Q20).
 
 use std::ops::Range;
 
@@ -72,6 +72,22 @@ pub struct PartitionStart {
     /// What the leader must still look up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deferred: Option<DeferredStart>,
+}
+
+/// Opens the records of a queue's dead letters again, and notes that those letters have been retried (Q20).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryDeadLetters {
+    /// The queue.
+    pub group: GroupId,
+    /// The partition of the dead-letter topic.
+    pub letters: TopicPartition,
+    /// The offset up to which its letters had been retried, or 0. The command is refused if that has changed.
+    pub from: Offset,
+    /// The offset up to which they are retried now.
+    pub until: Offset,
+    /// The records that the letters name. Those that the queue is going to deliver anyway do not change.
+    pub records: Vec<(TopicPartition, Vec<Offset>)>,
 }
 
 /// The committed offset that an update replaces (compare-and-set).
@@ -183,7 +199,7 @@ pub struct QueueUpdate {
 impl QueueUpdate {
     /// The approximate size of the update in the metadata log, in bytes.
     pub fn size(&self) -> usize {
-        let changes = 48 * self.open.removed.len() + 208 * self.open.changed.len();
+        let changes = 48 * self.open.removed.len() + 232 * self.open.changed.len();
         256 + self.group.as_str().len() + changes
     }
 }

@@ -269,6 +269,8 @@ pub struct Group {
     /// The topics of a queue that do not exist. It starts at their beginning when they are created, even if it has no
     /// workers then (Q15).
     pub(crate) awaited_topics: OrdSet<TopicName>,
+    /// For partitions of a queue's dead-letter topics, the offset below which its letters have been retried (Q20).
+    pub(crate) retried_letters: OrdMap<TopicPartition, Offset>,
     /// The link that writes the group's offsets. The first use by a client of this cluster clears it (LK-13).
     pub copied_by: Option<LinkName>,
     /// The members.
@@ -437,7 +439,7 @@ impl CommittedOffset {
     }
 
     /// The number of a queue's open records.
-    pub(crate) fn open_records(&self) -> u64 {
+    pub fn open_records(&self) -> u64 {
         self.queue
             .as_ref()
             .map_or(0, |state| state.open.len() as u64)
@@ -561,6 +563,8 @@ pub(crate) struct StoredGroup {
     has_had_members: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     awaited_topics: Vec<TopicName>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    retried_letters: Vec<(TopicPartition, Offset)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     copied_by: Option<LinkName>,
     members: Vec<StoredMember>,
@@ -613,6 +617,7 @@ impl StoredGroup {
             is_queue: group.is_queue,
             has_had_members: group.has_had_members,
             awaited_topics: group.awaited_topics.iter().cloned().collect(),
+            retried_letters: group.retried_letters.clone().into_iter().collect(),
             copied_by: group.copied_by.clone(),
             members: members
                 .map(|(id, member)| StoredMember::new(id, member))
@@ -655,6 +660,7 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             is_queue: stored.is_queue,
             has_had_members: stored.has_had_members,
             awaited_topics: stored.awaited_topics.into_iter().collect(),
+            retried_letters: stored.retried_letters.into_iter().collect(),
             copied_by: stored.copied_by,
             members: match stored.classic {
                 Some(classic) => GroupMembers::Classic(classic.into()),

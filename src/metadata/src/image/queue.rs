@@ -52,6 +52,9 @@ pub struct OpenRecord {
     /// The first record with that key that was read without key order. Only those below it are held back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holds_until: Option<Offset>,
+    /// The [retry](QueueState::retries) that has opened the record again after its dead letter, or 0 (Q20).
+    #[serde(skip_serializing_if = "is_default")]
+    pub retry: u32,
     /// Set if the record has been given up, and waits to be written to the dead-letter topic (Q10).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead: Option<DeadCause>,
@@ -109,6 +112,9 @@ pub struct QueueState {
     /// The open records, all of which are below `next`.
     #[serde(with = "as_pairs")]
     pub open: OrdMap<Offset, OpenRecord>,
+    /// The number of commands that have retried dead letters. They add open records without changing `version` (Q20).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retries: u32,
     /// Figures for display.
     #[serde(default, skip_serializing_if = "is_default")]
     pub counts: QueueCounts,

@@ -14,8 +14,8 @@ use crate::command::group::GroupClaim;
 use crate::image::group::{CommittedOffset, Group, GroupMembers, Offsets};
 use crate::limits::ledger::{Ledger, is_privileged};
 use crate::limits::stored_size::{
-    MAX_GROUP_BYTES, awaited_topic_bytes, classic_bytes, committed_offset_bytes, group_bytes,
-    member_bytes,
+    MAX_GROUP_BYTES, RETRY_POSITION_BYTES, awaited_topic_bytes, classic_bytes,
+    committed_offset_bytes, group_bytes, member_bytes,
 };
 
 /// The bytes that should be available to a new group: enough to consume a topic with 10,000 partitions.
@@ -28,6 +28,7 @@ pub(crate) struct Account {
     pub(crate) group_bytes: u64,
     member_bytes: u64,
     awaited_topic_bytes: u64,
+    retry_bytes: u64,
     pub(crate) offset_bytes: u64,
     /// The open records of a queue. Their size is part of `offset_bytes`.
     pub(crate) open_records: u64,
@@ -49,7 +50,11 @@ struct IdleGroup {
 
 impl Account {
     pub(crate) fn bytes(&self) -> u64 {
-        self.group_bytes + self.member_bytes + self.awaited_topic_bytes + self.offset_bytes
+        self.group_bytes
+            + self.member_bytes
+            + self.awaited_topic_bytes
+            + self.retry_bytes
+            + self.offset_bytes
     }
 
     fn idle(&self, id: &GroupId) -> Option<IdleGroup> {
@@ -130,6 +135,7 @@ impl GroupAccounts {
             group_bytes: group_bytes(id, &new.tenant),
             member_bytes,
             awaited_topic_bytes: topic_bytes,
+            retry_bytes: new.retried_letters.len() as u64 * RETRY_POSITION_BYTES,
             offset_bytes: old_account.offset_bytes,
             open_records: old_account.open_records,
             overtaken_offsets: old_account.overtaken_offsets,

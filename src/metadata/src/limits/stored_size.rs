@@ -55,10 +55,12 @@ const GROUP_CONFIG_BYTES: u64 = 64;
 const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
-const QUEUE_STATE_BYTES: u64 = 272;
+const QUEUE_STATE_BYTES: u64 = 296;
 const DEFERRED_START_BYTES: u64 = 112;
 const EXPIRED_RECORDS_BYTES: u64 = 104;
-pub(crate) const OPEN_RECORD_BYTES: u64 = 208;
+pub(crate) const OPEN_RECORD_BYTES: u64 = 232;
+/// A queue's position in a partition of its dead-letter topic, including the name of the field that lists them.
+pub(crate) const RETRY_POSITION_BYTES: u64 = 128;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 /// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;

@@ -25,6 +25,7 @@ use crate::dispatcher::partition::loaded::{
 use crate::dispatcher::shared::{QueueConfig, SharedState};
 use crate::jobs::{Answer, AnswerId, Job, ReadJob, ReadKind, StartJob};
 use crate::logs::{LoadId, LogWatch};
+use crate::reason::FailureReason;
 use crate::share::attempts::{Company, SessionEnd};
 use crate::share::partition::{
     AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, LeaderLog, SharePartition,
@@ -37,6 +38,8 @@ use crate::status::QueueStatus;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause after a refused update or a failed dead-letter transaction.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The memory of a stored reason without its text.
+const REASON_OVERHEAD: usize = 128;
 /// The maximum number of dead letters in one transaction (Q10).
 const MAX_DEAD_LETTERS: usize = 100;
 /// A full backlog is a problem if no record has been finished for this long (Q11).
@@ -453,10 +456,30 @@ impl QueuePartition {
         config: &QueueConfig,
         session: WorkerSession,
         ranges: &[(Range<Offset>, AcknowledgeType)],
+        reason: Option<&FailureReason>,
     ) -> Option<Result<AcknowledgeTicket, AcknowledgeError>> {
         let loaded = self.loaded.as_mut()?;
         let cx = loaded.context(shared, config);
-        Some(loaded.share.acknowledge(&cx, session, ranges))
+        let result = loaded.share.acknowledge(&cx, session, ranges);
+
+        if let (Ok(_), Some(reason)) = (result, reason) {
+            let bytes = REASON_OVERHEAD + reason.as_str().len();
+            let ranges = ranges.iter().map(|(range, _)| range);
+            let offsets = ranges.flat_map(|range| range.start.get()..range.end.get());
+            for offset in offsets.map(Offset::new) {
+                if loaded.share.is_dead(offset)
+                    && let Some(memory) = shared
+                        .session_memory
+                        .try_acquire(self.memory.tenant(), bytes)
+                {
+                    loaded
+                        .share
+                        .reasons()
+                        .insert(offset, (reason.clone(), memory));
+                }
+            }
+        }
+        Some(result)
     }
 
     /// Returns the ID of the answer that is given when the image shows the outcomes with this ticket (Q2).
@@ -665,7 +688,12 @@ impl QueuePartition {
             .share
             .dead_records()
             .take_while(|(offset, _)| is_remote(*offset));
-        let records = local.chain(remote).take(MAX_DEAD_LETTERS).collect();
+        let records: Vec<_> = local.chain(remote).take(MAX_DEAD_LETTERS).collect();
+        let reasons = loaded.share.reasons();
+        let reasons = records
+            .iter()
+            .filter_map(|(offset, _)| Some((*offset, reasons.get(offset)?.0.clone())))
+            .collect();
 
         loaded.dead_letters = DeadLetterState::Writing;
         shared.jobs.push(Job::WriteDeadLetters(DeadLetterJob {
@@ -675,6 +703,7 @@ impl QueuePartition {
             copies_records: config.settings.copies_dead_records,
             user: config.dead_letter_user.clone(),
             records,
+            reasons,
             tenant: self.memory.tenant().clone(),
         }));
         None

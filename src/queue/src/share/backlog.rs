@@ -333,6 +333,25 @@ impl Backlog {
         self.schedule(offset);
     }
 
+    /// Opens a record that was done, without key order (Q20). Does nothing if it is not done, as after a reset.
+    pub(super) fn reopen(&mut self, offset: Offset, retry: u32) {
+        let holds_it = |backlog: &KeyBacklog| {
+            let index = backlog
+                .held
+                .binary_search_by_key(&offset, |(held, _)| *held);
+            index.is_ok()
+        };
+        let is_held = self.held_count > 0 && self.keys.values().any(holds_it);
+        if offset < self.next && !is_held && !self.open.contains_key(&offset) {
+            let record = OpenRecord {
+                retry,
+                ..OpenRecord::default()
+            };
+            self.open.insert(offset, record);
+            self.schedule(offset);
+        }
+    }
+
     fn hold_back(&mut self, run: KeyRun, record: &QueueRecord) {
         if let Some(key_backlog) = self.keys.get_mut(&run) {
             key_backlog
@@ -366,6 +385,8 @@ impl Backlog {
                 .and_then(|key| self.runs_above(key, record.offset).next())
                 && let Some(above) = self.keys[&run].rescan_above
                 && record.offset > above
+                // A retry has opened it.
+                && self.open.get(&record.offset).is_none_or(|open| open.retry == 0)
             {
                 self.hold_back(run, record);
             }

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use imbl::OrdMap;
+use quorate_auth::SharedPermit;
 use quorate_config::GroupSettings;
 use quorate_metadata::{
     CommittedOffset, CommittedPosition, DeadCause, OpenRecord, QueueBase, QueueCounts, QueueUpdate,
@@ -15,6 +16,7 @@ use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
 };
 
+use crate::reason::FailureReason;
 use crate::share::attempts::{
     Company, DeliveryEnd, SessionEnd, Verdict, backoff, count_delivery, max_group_size,
 };
@@ -149,6 +151,8 @@ pub(crate) struct SharePartition {
     base: QueueBase,
     stored_next: Offset,
     stored_open: OrdMap<Offset, OpenRecord>,
+    /// The last retry of dead letters whose records this state includes (Q20).
+    known_retries: u32,
     pending: Option<PendingUpdate>,
     /// The number of the first update for `base` in each leader epoch. One that was abandoned may still be applied.
     first_updates: BTreeMap<LeaderEpoch, u64>,
@@ -163,6 +167,8 @@ pub(crate) struct SharePartition {
     stored_updates: u64,
     discarded: Vec<(Offset, DiscardCause)>,
     expired_locks: Vec<(WorkerSession, Offset)>,
+    /// Why workers have given up the dead records, with the memory for each text (Q19).
+    reasons: BTreeMap<Offset, (FailureReason, SharedPermit)>,
     /// The stored number of held-back records when the queue was loaded. The rescan has to find them again.
     loaded_held: u64,
     given_up: u64,
@@ -212,6 +218,7 @@ impl SharePartition {
             base: QueueBase::of(committed),
             stored_next: state.map_or(next, |state| state.next),
             stored_open,
+            known_retries: state.map_or(0, |state| state.retries),
             pending: None,
             first_updates: BTreeMap::new(),
             may_have_dead_letters: false,
@@ -221,6 +228,7 @@ impl SharePartition {
             stored_updates: 0,
             discarded: Vec::new(),
             expired_locks: Vec::new(),
+            reasons: BTreeMap::new(),
             loaded_held: counts.held_back,
             given_up: counts.given_up,
             finished: 0,
@@ -532,6 +540,7 @@ impl SharePartition {
     fn finish(&mut self, offset: Offset) {
         self.locks.remove(offset);
         self.backlog.finish(offset);
+        self.reasons.remove(&offset);
         self.has_outcomes = true;
         self.finished += 1;
     }
@@ -623,6 +632,17 @@ impl SharePartition {
     pub(crate) fn dead_records(&self) -> impl Iterator<Item = (Offset, OpenRecord)> {
         let dead = self.backlog.dead().iter();
         dead.map(|offset| (*offset, self.backlog.open()[offset]))
+    }
+
+    /// The reasons that workers have given for dead records. Only a record that [is dead](Self::is_dead) may get one.
+    pub(crate) fn reasons(&mut self) -> &mut BTreeMap<Offset, (FailureReason, SharedPermit)> {
+        &mut self.reasons
+    }
+
+    /// Whether a record has been given up, and its letter has not been written.
+    pub(crate) fn is_dead(&self, offset: Offset) -> bool {
+        let record = self.backlog.open().get(&offset);
+        record.is_some_and(|record| record.dead.is_some())
     }
 
     /// The number of records that can be delivered now, without the suspects.

@@ -36,6 +36,7 @@ struct TestQueue {
     time_of: fn(Timestamp) -> ClusterTime,
     updates: u64,
     stored_open: OrdMap<Offset, OpenRecord>,
+    retries: u32,
 }
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
@@ -69,6 +70,7 @@ impl TestQueue {
             time_of: ClusterTime::exactly,
             updates: 100,
             stored_open: OrdMap::new(),
+            retries: 0,
         };
         assert!(test.fetch(0, 1).is_empty());
         test.store().unwrap();
@@ -150,6 +152,7 @@ impl TestQueue {
             update: update.id,
             next: update.next,
             open: self.stored_open.clone(),
+            retries: self.retries,
             counts: update.counts,
         };
         let committed = CommittedOffset {
@@ -164,6 +167,21 @@ impl TestQueue {
             expired: None,
         };
         self.queue.on_image(Some(&committed))
+    }
+
+    /// Retries a record's dead letter in the image whose last update is `update`, which the leader may not have seen yet.
+    fn retry(&mut self, update: &QueueUpdate, offset: u64) {
+        self.retries += 1;
+        let record = OpenRecord {
+            retry: self.retries,
+            ..OpenRecord::default()
+        };
+        let mut update = update.clone();
+        update
+            .open
+            .changed
+            .push((offsets(offset..offset + 1), record));
+        assert!(self.show(&update));
     }
 }
 
@@ -414,6 +432,7 @@ fn without_key_order_new_records_pass_a_stuck_key_even_at_the_next_leader() {
         update: update.id,
         next: update.next,
         open: open.map(|(range, record)| (range.start, *record)).collect(),
+        retries: 0,
         counts: update.counts,
     };
     let committed = CommittedOffset {
@@ -545,6 +564,75 @@ fn a_dead_record_holds_back_its_key_until_its_letter_is_committed() {
         "only the transaction may carry the update"
     );
     assert!(test.fetch(1, 10).is_empty());
+}
+
+/// Q20.
+#[test]
+fn a_retry_ends_no_lock_even_if_one_image_shows_it_with_its_letter() {
+    for is_abandoned in [false, true] {
+        let settings = GroupSettings {
+            dead_letter_topic: TopicName::new("dead").ok(),
+            ..GroupSettings::default()
+        };
+        let mut test = TestQueue::new(settings, [7, 8]);
+        assert_eq!(test.fetch(1, 10), [0, 1]);
+        test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
+        test.store().unwrap();
+        test.updates += 1;
+        let queue = &mut test.queue;
+        let commit = queue.update_with_dead_letters(test.now, test.updates, &[Offset::ZERO]);
+        if is_abandoned {
+            queue.abandon_update();
+        }
+
+        test.retry(&commit.unwrap(), 0);
+        test.store().unwrap();
+        assert_eq!(test.stored_open[&Offset::ZERO].dead, None);
+        assert_eq!(test.fetch(1, 10), [0]);
+        test.acknowledge(1, 0..2, AcknowledgeType::Accept).unwrap();
+        test.store().unwrap();
+        assert!(test.stored_open.is_empty() && test.fetch(1, 10).is_empty());
+    }
+}
+
+/// Q20.
+#[test]
+fn a_retry_does_not_open_a_record_that_is_held_back() {
+    let settings = GroupSettings {
+        has_key_order: true,
+        ..GroupSettings::default()
+    };
+    let mut test = TestQueue::new(settings, [7, 7, 7, 8]);
+    assert_eq!(test.fetch(1, 10), [0, 3]);
+    test.acknowledge(1, 3..4, AcknowledgeType::Accept).unwrap();
+    let update = test.store().unwrap();
+
+    test.retry(&update, 1);
+    assert!(test.fetch(1, 10).is_empty());
+    for offset in 0..2 {
+        test.acknowledge(1, offset..offset + 1, AcknowledgeType::Accept)
+            .unwrap();
+        test.store().unwrap();
+        assert_eq!(test.fetch(1, 10), [offset + 1]);
+    }
+}
+
+/// Q20.
+#[test]
+fn a_retry_survives_an_update_that_was_made_before_it() {
+    let mut test = TestQueue::new(GroupSettings::default(), [7, 8]);
+    assert_eq!(test.fetch(1, 10), [0, 1]);
+    test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+    let stored = test.store().unwrap();
+    test.acknowledge(1, 1..2, AcknowledgeType::Accept).unwrap();
+    test.queue.update(test.now, test.updates + 1).unwrap();
+
+    test.retry(&stored, 0);
+    test.store().unwrap();
+    assert_eq!(test.fetch(1, 10), [0]);
+    test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+    test.store().unwrap();
+    assert!(test.stored_open.is_empty());
 }
 
 #[test]

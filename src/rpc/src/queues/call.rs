@@ -1,5 +1,7 @@
 //! The task of one `Work` call: passes records from the leaders to the client, and its outcomes back.
 
+pub(super) mod pooled;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,11 +19,11 @@ use quorate_proto::internal::worker_session_response::{self as response, Message
 use quorate_proto::v1;
 use quorate_proto::v1::work_request::{Join, Message as ClientMessage};
 use quorate_proto::v1::work_response::{self, Message as NodeMessage};
-use quorate_queue::SessionEnd;
+use quorate_queue::{FailureReason, SessionEnd};
 use quorate_record::Batch;
 use quorate_types::ErrorCode;
 use quorate_wire::ErrorInfo;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use tracing::{Span, warn};
@@ -68,7 +70,8 @@ struct UnansweredOutcomes {
 
 struct WorkCall {
     caller: Caller,
-    peer: Peer,
+    /// The client's connection. A pooled worker has none.
+    peer: Option<Peer>,
     group: String,
     member_id: String,
     topics: Vec<String>,
@@ -98,16 +101,11 @@ pub(super) async fn run(
 ) {
     let caller = caller.forwarding();
     let stopping = &services.subscriptions().stopping;
-    let shutdown = || {
-        ErrorInfo::new(
-            ErrorCode::BrokerNotAvailable,
-            "the node is shutting down; connect to another node",
-        )
+    let opening = async {
+        let join = read_join(&services, &mut requests).await?;
+        open(&services, &caller, Some(peer), join).await
     };
-
-    let opening = stopping
-        .run_until_cancelled(open(&services, &mut requests, &caller, peer))
-        .await;
+    let opening = stopping.run_until_cancelled(opening).await;
     let (mut call, membership, first_heartbeat) = match opening.unwrap_or_else(|| Err(shutdown())) {
         Ok(opened) => opened,
         Err(error) => {
@@ -123,25 +121,7 @@ pub(super) async fn run(
         error = membership.keep(first_heartbeat) => Err(error),
         () = stopping.cancelled() => Ok(WorkEnd::NodeStopping),
     };
-    // No record is to blame if this node ends the call, unless it cannot read the client's messages (Q16).
-    let is_revoked = !caller.may(Operation::Read, Resource::group(&call.group));
-    let end = match &result {
-        _ if is_revoked => SessionEnd::Closed,
-        Ok(WorkEnd::ClientLost) => SessionEnd::Lost,
-        Err(error) if error.code == ErrorCode::InvalidRequest => SessionEnd::Lost,
-        Ok(WorkEnd::ClientClosed | WorkEnd::NodeStopping) | Err(_) => SessionEnd::Closed,
-    };
-    let error = match result {
-        Ok(WorkEnd::ClientClosed | WorkEnd::ClientLost) => None,
-        Ok(WorkEnd::NodeStopping) => {
-            // The worker is not to blame, so its records do not count as failed.
-            for (session, records) in call.in_flight.take_locked() {
-                call.give_back(session, records);
-            }
-            Some(shutdown())
-        }
-        Err(error) => Some(error),
-    };
+    let (end, error) = call.finish(result);
 
     // After an error, the client should connect again at once. Otherwise, the end of the call tells it that it has left.
     let _responses = match error {
@@ -156,20 +136,33 @@ pub(super) async fn run(
     membership.leave().await;
 }
 
-/// Reads the first message, and joins the group.
-async fn open(
+fn shutdown() -> ErrorInfo {
+    ErrorInfo::new(
+        ErrorCode::BrokerNotAvailable,
+        "the node is shutting down; connect to another node",
+    )
+}
+
+async fn read_join(
     services: &GrpcServices,
     requests: &mut Messages<v1::WorkRequest>,
-    caller: &Caller,
-    peer: Peer,
-) -> Result<(WorkCall, Membership, v1::HeartbeatResponse), ErrorInfo> {
+) -> Result<Join, ErrorInfo> {
     let first = timeout(services.config().client_read_timeout, requests.try_next()).await;
-    let Ok(Ok(Some(v1::WorkRequest {
-        message: Some(ClientMessage::Join(join)),
-    }))) = first
-    else {
-        return Err(invalid_request("the first message must be `join`"));
-    };
+    match first {
+        Ok(Ok(Some(v1::WorkRequest {
+            message: Some(ClientMessage::Join(join)),
+        }))) => Ok(join),
+        _ => Err(invalid_request("the first message must be `join`")),
+    }
+}
+
+/// Joins the group.
+async fn open(
+    services: &GrpcServices,
+    caller: &Caller,
+    peer: Option<Peer>,
+    join: Join,
+) -> Result<(WorkCall, Membership, v1::HeartbeatResponse), ErrorInfo> {
     let group = quorate_wire::group_id_from_proto(&join.group)?;
     let membership = Membership::new(services, caller, &group, &join);
     let call = WorkCall::new(services, caller, peer, membership.member_id(), join)?;
@@ -201,6 +194,21 @@ fn decode(batches: Bytes) -> Vec<v1::ConsumedRecord> {
     records
 }
 
+/// An outcome for a leader, without its records and its request ID.
+pub(super) fn leader_outcome(
+    kind: Type,
+    delay_ms: Option<u32>,
+    reason: &str,
+) -> request::Acknowledge {
+    let reason = FailureReason::new(reason);
+    request::Acknowledge {
+        r#type: kind.into(),
+        delay_ms,
+        reason: reason.as_ref().map_or("", FailureReason::as_str).to_owned(),
+        ..request::Acknowledge::default()
+    }
+}
+
 fn outcome_error(code: ErrorCode, message: &str) -> Option<v1::StreamError> {
     Some(v1::StreamError {
         retriable: false,
@@ -218,7 +226,7 @@ impl WorkCall {
     fn new(
         services: &GrpcServices,
         caller: &Caller,
-        peer: Peer,
+        peer: Option<Peer>,
         member_id: &str,
         join: Join,
     ) -> Result<Self, ErrorInfo> {
@@ -262,18 +270,74 @@ impl WorkCall {
         })
     }
 
+    /// Decides how the sessions end, and which error the client gets.
+    fn finish(&mut self, result: Result<WorkEnd, ErrorInfo>) -> (SessionEnd, Option<ErrorInfo>) {
+        // No record is to blame if this node ends the call, unless it cannot read the client's messages (Q16).
+        let is_revoked = !self
+            .caller
+            .may(Operation::Read, Resource::group(&self.group));
+        let end = match &result {
+            _ if is_revoked => SessionEnd::Closed,
+            Ok(WorkEnd::ClientLost) => SessionEnd::Lost,
+            Err(error) if error.code == ErrorCode::InvalidRequest => SessionEnd::Lost,
+            Ok(WorkEnd::ClientClosed | WorkEnd::NodeStopping) | Err(_) => SessionEnd::Closed,
+        };
+        let error = match result {
+            Ok(WorkEnd::ClientClosed | WorkEnd::ClientLost) => None,
+            Ok(WorkEnd::NodeStopping) => {
+                // The worker is not to blame, so its records do not count as failed.
+                for (session, records) in self.in_flight.take_locked() {
+                    self.give_back(session, records);
+                }
+                Some(shutdown())
+            }
+            Err(error) => Some(error),
+        };
+        (end, error)
+    }
+
+    /// Opens the first sessions, and returns the notifications after which they must follow the leaders.
+    async fn open_sessions(&mut self, services: &GrpcServices) -> watch::Receiver<()> {
+        let leader_changes = services.peers().leader_changes();
+        // This node's image may not have the topics yet.
+        self.caller.newest_metadata().await;
+        self.sessions.follow_leaders(|_| false);
+        self.joins_by = Some(Instant::now() + OPEN_TIMEOUT);
+        leader_changes
+    }
+
+    /// Handles the next response of a leader, change of the leaders, or timer. This is cancel safe.
+    async fn next_event(
+        &mut self,
+        leader_changes: &mut watch::Receiver<()>,
+    ) -> Result<(), ErrorInfo> {
+        let deadlines = [self.joins_by, self.paused_until, self.sessions.deadline()];
+        let deadline = deadlines.into_iter().flatten().min();
+        let unanswered = &self.unanswered;
+        let is_in_use = |session| {
+            unanswered
+                .values()
+                .any(|outcomes| outcomes.session == session)
+        };
+
+        tokio::select! {
+            biased;
+            (session, result) = self.sessions.next() => self.on_response(session, result)?,
+            Ok(()) = leader_changes.changed() => self.sessions.follow_leaders(is_in_use),
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                self.sessions.on_deadline(is_in_use);
+            }
+        }
+        Ok(())
+    }
+
     async fn serve(
         &mut self,
         services: &GrpcServices,
         requests: &mut Messages<v1::WorkRequest>,
         responses: &mpsc::Sender<Outgoing>,
     ) -> Result<WorkEnd, ErrorInfo> {
-        let mut leader_changes = services.peers().leader_changes();
-        // This node's image may not have the topics yet.
-        self.caller.newest_metadata().await;
-        self.sessions.follow_leaders(|_| false);
-        self.joins_by = Some(Instant::now() + OPEN_TIMEOUT);
-
+        let mut leader_changes = self.open_sessions(services).await;
         let mut closed = pin!(responses.closed());
         loop {
             self.advance();
@@ -287,17 +351,9 @@ impl WorkCall {
                 });
             }
 
-            let deadlines = [self.joins_by, self.paused_until, self.sessions.deadline()];
-            let deadline = deadlines.into_iter().flatten().min();
             let is_backlogged =
                 self.outbox.0.len() >= MAX_OUTBOX || self.unanswered_ids >= MAX_UNANSWERED_IDS;
             let reads = self.joins_by.is_none() && !self.has_client_closed && !is_backlogged;
-            let unanswered = &self.unanswered;
-            let is_in_use = |session| {
-                unanswered
-                    .values()
-                    .any(|outcomes| outcomes.session == session)
-            };
 
             tokio::select! {
                 biased;
@@ -307,11 +363,7 @@ impl WorkCall {
                         permit.send(response);
                     }
                 }
-                (session, result) = self.sessions.next() => self.on_response(session, result)?,
-                Ok(()) = leader_changes.changed() => self.sessions.follow_leaders(is_in_use),
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    self.sessions.on_deadline(is_in_use);
-                }
+                result = self.next_event(&mut leader_changes) => result?,
                 message = requests.try_next(), if reads => match message {
                     Ok(Some(request)) => self.on_request(request)?,
                     Ok(None) => self.has_client_closed = true,
@@ -321,12 +373,21 @@ impl WorkCall {
         }
     }
 
+    fn is_unresponsive(&self) -> bool {
+        self.peer.as_ref().is_some_and(Peer::is_unresponsive)
+    }
+
+    fn protect_for(&self, duration: Duration) {
+        if let Some(peer) = &self.peer {
+            peer.protect_for(duration);
+        }
+    }
+
     /// The number of records that the worker may be sent now.
     fn room(&self) -> usize {
-        let takes_records =
-            !self.is_draining && !self.has_client_closed && !self.peer.is_unresponsive();
+        let takes_records = !self.is_draining && !self.has_client_closed && !self.is_unresponsive();
         if takes_records && !self.in_flight.is_behind(Instant::now()) {
-            self.max_records - self.in_flight.len()
+            self.max_records.saturating_sub(self.in_flight.len())
         } else {
             0
         }
@@ -348,7 +409,7 @@ impl WorkCall {
         }
 
         self.paused_until.take_if(|until| *until <= now);
-        if self.peer.is_unresponsive() {
+        if self.is_unresponsive() {
             self.paused_until = Some(now + UNRESPONSIVE_WAIT);
         }
         // While the client does not read, more records would only wait on this node.
@@ -364,11 +425,19 @@ impl WorkCall {
     }
 
     fn on_request(&mut self, request: v1::WorkRequest) -> Result<(), ErrorInfo> {
-        let (kind, ids, delay_ms) = match request.message {
-            Some(ClientMessage::Accept(outcome)) => (Type::Accept, outcome.ids, None),
-            Some(ClientMessage::Release(release)) => (Type::Release, release.ids, release.delay_ms),
-            Some(ClientMessage::Reject(outcome)) => (Type::Reject, outcome.ids, None),
-            Some(ClientMessage::Renew(outcome)) => (Type::Renew, outcome.ids, None),
+        let (ids, outcome) = match request.message {
+            Some(ClientMessage::Accept(accept)) => {
+                (accept.ids, leader_outcome(Type::Accept, None, ""))
+            }
+            Some(ClientMessage::Release(release)) => (
+                release.ids,
+                leader_outcome(Type::Release, release.delay_ms, &release.reason),
+            ),
+            Some(ClientMessage::Reject(reject)) => (
+                reject.ids,
+                leader_outcome(Type::Reject, None, &reject.reason),
+            ),
+            Some(ClientMessage::Renew(renew)) => (renew.ids, leader_outcome(Type::Renew, None, "")),
             Some(ClientMessage::Drain(_)) => {
                 self.is_draining = true;
                 self.outbox
@@ -387,6 +456,13 @@ impl WorkCall {
             )));
         }
 
+        self.on_outcome(ids, &outcome);
+        Ok(())
+    }
+
+    /// Passes an outcome to the leaders. Each of the IDs gets one answer in the outbox.
+    fn on_outcome(&mut self, ids: Vec<u64>, outcome: &request::Acknowledge) {
+        let kind = outcome.r#type();
         let mut without_lock = Vec::new();
         let mut by_session = BTreeMap::<SessionId, (Vec<u64>, Vec<QueuedRecord>)>::new();
         for id in ids {
@@ -397,7 +473,7 @@ impl WorkCall {
             match held.and_then(|held| Some((held.session?, held.record, held.lock_duration))) {
                 Some((session, record, lock_duration)) => {
                     if kind == Type::Renew {
-                        self.peer.protect_for(lock_duration);
+                        self.protect_for(lock_duration);
                     }
                     let (ids, records) = by_session.entry(session).or_default();
                     ids.push(id);
@@ -409,14 +485,14 @@ impl WorkCall {
 
         if !without_lock.is_empty() {
             let message = "this worker has no lock for the delivery: its lock has expired, it already has an \
-                           outcome, or it was not made in this call";
+                           outcome, or it was made to another worker";
             self.outbox.answer(
                 without_lock,
                 outcome_error(ErrorCode::InvalidRecordState, message),
             );
         }
         for (session, (ids, records)) in by_session {
-            if let Some(request_id) = self.acknowledge(session, kind, delay_ms, records) {
+            if let Some(request_id) = self.acknowledge(session, outcome.clone(), records) {
                 self.unanswered_ids += ids.len();
                 self.unanswered
                     .insert(request_id, UnansweredOutcomes { session, ids });
@@ -424,23 +500,20 @@ impl WorkCall {
                 self.outbox.answer(ids, leader_lost());
             }
         }
-        Ok(())
     }
 
     /// Passes outcomes to a leader. Returns the ID of the request, or `None` if the session has ended.
     fn acknowledge(
         &mut self,
         session: SessionId,
-        kind: Type,
-        delay_ms: Option<u32>,
+        outcome: request::Acknowledge,
         records: Vec<QueuedRecord>,
     ) -> Option<u64> {
         self.last_request_id += 1;
         let request = request::Acknowledge {
             request_id: self.last_request_id,
-            r#type: kind.into(),
-            delay_ms,
             records,
+            ..outcome
         };
         let is_sent = self.sessions.send(session, Request::Acknowledge(request));
         is_sent.then_some(self.last_request_id)
@@ -589,10 +662,15 @@ impl WorkCall {
 
         self.give_back(session, surplus);
         if !too_large.is_empty() {
-            self.acknowledge(session, Type::Release, None, too_large);
+            let release = leader_outcome(
+                Type::Release,
+                None,
+                "the record is too large for the worker",
+            );
+            self.acknowledge(session, release, too_large);
         }
         for (deliveries, _) in responses {
-            self.peer.protect_for(lock_duration);
+            self.protect_for(lock_duration);
             let lock_duration_ms = fetched.lock_duration_ms;
             self.outbox.0.push_back(Outgoing {
                 message: NodeMessage::Deliveries(work_response::Deliveries {

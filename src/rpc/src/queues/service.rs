@@ -8,20 +8,29 @@ use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
 use quorate_proto::internal::{
-    DescribeQueueRequest, DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse,
-    WaitForRecordsRequest, WaitForRecordsResponse, WorkerSessionRequest, WorkerSessionResponse,
+    AcknowledgeReceiptsRequest, AcknowledgeReceiptsResponse, DescribeQueueRequest,
+    DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest,
+    WaitForRecordsResponse, WorkerSessionRequest, WorkerSessionResponse,
 };
 use quorate_proto::v1;
 use quorate_types::{MemberId, NodeId};
 use quorate_wire::FORWARDED_LOGIN;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::session;
+use super::{receipts, session};
 use crate::convert::queues::status_to_proto;
 use crate::convert::status::into_status;
 use crate::messages::{Messages, SMALL_REQUEST_BYTES, requests_of, respond_with};
 use crate::producer::requests::produce;
 use crate::services::GrpcServices;
+
+fn forwarded_login<T>(request: &Request<T>) -> Result<Login, Status> {
+    let header = request.metadata().get_bin(FORWARDED_LOGIN);
+    let header = header
+        .map(|value| value.as_encoded_bytes())
+        .unwrap_or_default();
+    quorate_wire::parse_forwarded_login(header).map_err(into_status)
+}
 
 #[boxed_methods]
 impl Queues for GrpcServices {
@@ -31,18 +40,23 @@ impl Queues for GrpcServices {
         &self,
         request: Request<Streaming<WorkerSessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let header = request.metadata().get_bin(FORWARDED_LOGIN);
-        let header = header
-            .map(|value| value.as_encoded_bytes())
-            .unwrap_or_default();
-        let login = quorate_wire::parse_forwarded_login(header).map_err(into_status)?;
-        let mut caller = self.gateway().caller(login);
+        let mut caller = self.gateway().caller(forwarded_login(&request)?);
         caller.usage = Clients::new(self.gateway()).track_forwarded(caller.login());
 
         // A stream that fails ends the session in the same way as one that is closed.
         let requests = requests_of(request, SMALL_REQUEST_BYTES)
             .scan((), |(), message| std::future::ready(message.ok()));
         Ok(respond_with(session::serve(caller, requests)))
+    }
+
+    async fn acknowledge_receipts(
+        &self,
+        request: Request<AcknowledgeReceiptsRequest>,
+    ) -> Result<Response<AcknowledgeReceiptsResponse>, Status> {
+        let caller = self.gateway().caller(forwarded_login(&request)?);
+        let result = receipts::acknowledge_here(self, &caller, request.into_inner()).await;
+        let failures = result.map_err(into_status)?;
+        Ok(Response::new(AcknowledgeReceiptsResponse { failures }))
     }
 
     async fn reserve_workers(

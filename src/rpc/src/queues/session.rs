@@ -13,7 +13,7 @@ use quorate_proto::internal::worker_session_request::{self as request, Message a
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
 use quorate_proto::internal::{QueuedRecord, WorkerSessionRequest, WorkerSessionResponse};
 use quorate_proto::v1;
-use quorate_queue::AcknowledgeType;
+use quorate_queue::{AcknowledgeType, FailureReason};
 use quorate_types::{ErrorCode, Offset, PartitionId, RequestError, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::sync::mpsc;
@@ -230,10 +230,15 @@ fn parse_acknowledgments(
         request::Type::Renew => AcknowledgeType::Renew,
     };
 
+    let reason = FailureReason::new(&request.reason);
     let items = request.records.iter().map(|record| {
         let (partition, offset) = parse_record(record)?;
         let ranges = vec![(offset..offset.next(), kind)];
-        Ok(Acknowledgments { partition, ranges })
+        Ok(Acknowledgments {
+            partition,
+            ranges,
+            reason: reason.clone(),
+        })
     });
     items.collect()
 }

@@ -63,6 +63,8 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Groups/DescribeSettings"
         | "Groups/AlterSettings"
         | "Groups/ListSettings"
+        | "Groups/CreateQueue"
+        | "Groups/RetryDeadLetters"
         | "Transactions/List"
         | "Transactions/Abort"
         | "Admin/AlterTopic"

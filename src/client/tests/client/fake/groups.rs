@@ -380,6 +380,20 @@ impl Groups for GroupNode {
         unimplemented()
     }
 
+    async fn create_queue(
+        &self,
+        _: Request<v1::CreateQueueRequest>,
+    ) -> Result<Response<v1::CreateQueueResponse>, Status> {
+        unimplemented()
+    }
+
+    async fn retry_dead_letters(
+        &self,
+        _: Request<v1::RetryDeadLettersRequest>,
+    ) -> Result<Response<v1::RetryDeadLettersResponse>, Status> {
+        unimplemented()
+    }
+
     async fn list_settings(
         &self,
         _: Request<v1::ListGroupSettingsRequest>,

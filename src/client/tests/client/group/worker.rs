@@ -6,7 +6,7 @@ use quorate_client::{
     Client, ClientOptions, DeliveryId, Endpoint, ErrorCode, QueueStart, Worker, WorkerOptions,
 };
 use quorate_proto::v1;
-use quorate_proto::v1::work_request::{Drain, Message, Outcome, Release};
+use quorate_proto::v1::work_request::{Drain, Message, Outcome, Reject, Release};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -51,6 +51,13 @@ fn outcome(ids: &[u64]) -> Outcome {
     Outcome { ids: ids.to_vec() }
 }
 
+fn rejection(id: u64, reason: &str) -> Message {
+    Message::Reject(Reject {
+        ids: vec![id],
+        reason: reason.to_owned(),
+    })
+}
+
 #[tokio::test]
 async fn each_outcome_reports_the_deliveries_that_were_refused() {
     let cluster = cluster(1, LONG, LONG).await;
@@ -60,17 +67,18 @@ async fn each_outcome_reports_the_deliveries_that_were_refused() {
 
     let mut accept = worker.accept([ids[0], ids[1]]);
     let release = worker.release([ids[2]], Some(Duration::from_secs(2)));
-    let reject = worker.reject([ids[3]]);
+    let reject = worker.reject_with_reason([ids[3]], &"€".repeat(400));
     let delayed = Release {
         ids: vec![3],
         delay_ms: Some(2_000),
+        reason: String::new(),
     };
     assert_eq!(
         call.request().await,
         Some(Message::Accept(outcome(&[1, 2])))
     );
     assert_eq!(call.request().await, Some(Message::Release(delayed)));
-    assert_eq!(call.request().await, Some(Message::Reject(outcome(&[4]))));
+    assert_eq!(call.request().await, Some(rejection(4, &"€".repeat(341))));
 
     let repeated = worker.accept([ids[0]]).await.unwrap_err();
     assert_eq!(repeated.error.code(), Some(ErrorCode::InvalidRecordState));
@@ -125,7 +133,7 @@ async fn a_broken_call_fails_its_outcomes_and_continues_on_another_node() {
     assert_eq!(error.error.code(), Some(ErrorCode::InvalidRecordState));
 
     worker.reject(ids);
-    assert_eq!(call.request().await, Some(Message::Reject(outcome(&[2]))));
+    assert_eq!(call.request().await, Some(rejection(2, "")));
 }
 
 #[tokio::test]

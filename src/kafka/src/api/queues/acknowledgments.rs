@@ -126,7 +126,11 @@ pub(super) fn parse(
             .ok_or_else(unknown)
             .and_then(|partition| {
                 let ranges = parse_ranges(batches, may_renew, &mut budget)?;
-                Ok(Acknowledgments { partition, ranges })
+                Ok(Acknowledgments {
+                    partition,
+                    ranges,
+                    reason: None,
+                })
             });
         (*requested, messages.limit(item))
     });

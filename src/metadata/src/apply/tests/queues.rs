@@ -10,7 +10,8 @@ use crate::test_cluster::{Cluster, P0, TOPIC, create};
 use crate::{
     AlterGroup, Command, DeadCause, ExpiredRecords, ExpiryReport, GroupClaim, KeyHash,
     MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges, Outcome, PartitionStart,
-    QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId, StartQueue, Tenant, TopicStart,
+    QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId, RetryDeadLetters, StartQueue,
+    Tenant, TopicStart,
 };
 
 /// An update from the current leader of [`P0`] that leaves these records open.
@@ -111,6 +112,46 @@ fn the_committed_offset_of_a_queue_is_its_first_open_record() {
 
     assert_eq!(advance(&mut cluster, 12, &[]), None);
     assert_eq!(committed_offset(&cluster), 12);
+}
+
+/// Q20.
+#[test]
+fn a_retry_opens_records_once_and_does_not_conflict_with_the_leaders_update() {
+    let mut cluster = with_queue();
+    advance(&mut cluster, 10, &[8]);
+    let in_flight = update(&cluster.image, 11, &[10]);
+    let retry = |from, records: Vec<u64>| {
+        Command::RetryDeadLetters(RetryDeadLetters {
+            group: group(),
+            letters: P0,
+            from: Offset::new(from),
+            until: Offset::new(from + 3),
+            records: vec![(P0, records.into_iter().map(Offset::new).collect())],
+        })
+    };
+    let open = |cluster: &Cluster| -> Vec<(u64, u32)> {
+        let state = cluster.image.offsets(&group())[&P0].queue.clone().unwrap();
+        let records = state.open.iter();
+        records
+            .map(|(at, record)| (at.get(), record.retry))
+            .collect()
+    };
+
+    assert_eq!(cluster.run(retry(0, vec![2, 8, 50])), Outcome::Done);
+    assert_eq!(open(&cluster), [(2, 1), (8, 0)]);
+    assert_eq!(committed_offset(&cluster), 2);
+    assert_eq!(propose(&mut cluster, in_flight), None);
+    assert_eq!(open(&cluster), [(2, 1), (10, 0)]);
+    let restored = MetadataImage::decode(&cluster.image.encode()).unwrap();
+    assert_eq!(restored, cluster.image);
+
+    advance(&mut cluster, 20_000, &[]);
+    for refused in [retry(0, vec![2]), retry(3, (0..20_000).collect())] {
+        assert!(matches!(cluster.run(refused), Outcome::Refused(_)));
+        assert!(open(&cluster).is_empty());
+    }
+    assert_eq!(cluster.run(retry(3, vec![2])), Outcome::Done);
+    assert_eq!(open(&cluster), [(2, 2)]);
 }
 
 #[test]
@@ -290,6 +331,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
         key: Some(KeyHash::of(b"")),
         has_successors: true,
         holds_until: Some(Offset::new(u64::MAX)),
+        retry: u32::MAX,
         // A dead record has no due time, which takes more space.
         dead: None,
     };
@@ -304,6 +346,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
             },
             next: Offset::new(u64::MAX),
             open: open.collect(),
+            retries: u32::MAX,
             counts: QueueCounts {
                 held_back: u64::MAX,
                 given_up: u64::MAX,

@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 45;
+const COMMANDS: usize = 46;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -69,6 +69,7 @@ fn number(command: &Command) -> usize {
         Command::AlterLinks(_) => 42,
         Command::AlterSchemas(_) => 43,
         Command::ReportVoters { .. } => 44,
+        Command::RetryDeadLetters(_) => 45,
     }
 }
 

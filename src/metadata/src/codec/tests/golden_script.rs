@@ -448,6 +448,7 @@ fn queue(life: &mut Life) {
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
         holds_until: Some(Offset::new(8)),
+        retry: 0,
         dead: Some(DeadCause::Rejected),
     };
     first.counts = QueueCounts {
@@ -469,9 +470,18 @@ fn queue(life: &mut Life) {
         log_start: Offset::new(8),
         count: 1,
     }];
+    let retry = crate::RetryDeadLetters {
+        group: second.group.clone(),
+        letters: second.partition,
+        from: Offset::ZERO,
+        until: Offset::new(2),
+        records: vec![(second.partition, vec![Offset::new(8)])],
+    };
     let updates = vec![second];
     life.run(Command::UpdateQueues { updates });
     life.run(Command::ReportExpiries { reports });
+    life.run(Command::RetryDeadLetters(retry.clone()));
+    life.run(Command::RetryDeadLetters(retry));
 
     // The second group has consumers.
     for group in ["new-jobs", crate::apply::tests::groups::group().as_str()] {

@@ -16,6 +16,7 @@ use crate::dispatcher::partition::QueuePartition;
 use crate::dispatcher::queue::{Queue, SessionState};
 use crate::dispatcher::shared::SharedState;
 use crate::jobs::{AnswerId, Notice};
+use crate::reason::FailureReason;
 use crate::share::attempts::SessionEnd;
 use crate::share::partition::{AcknowledgeError, AcknowledgeType, WorkerSession};
 
@@ -31,6 +32,8 @@ pub struct Acknowledgments {
     pub partition: TopicPartition,
     /// The outcomes, for ranges of offsets in ascending order.
     pub ranges: Vec<(Range<Offset>, AcknowledgeType)>,
+    /// The reason for the dead letters of the records that these outcomes give up (Q19).
+    pub reason: Option<FailureReason>,
 }
 
 /// The immediate results of a list of [`Acknowledgments`].
@@ -318,9 +321,13 @@ impl Session<'_> {
                                 .to_mut()
                                 .retain(|(_, kind)| !matches!(kind, AcknowledgeType::Release(_)));
                         }
-                        if let Some(ticket) =
-                            partition.acknowledge(shared, config, self.id, &ranges)
-                        {
+                        if let Some(ticket) = partition.acknowledge(
+                            shared,
+                            config,
+                            self.id,
+                            &ranges,
+                            item.reason.as_ref(),
+                        ) {
                             let answer =
                                 ticket.map(|ticket| partition.answer_when_stored(shared, ticket));
                             results.insert(*index, answer.map_err(refusal));
@@ -346,6 +353,7 @@ fn renewal(assembly: &Assembly) -> Acknowledgments {
     Acknowledgments {
         partition: assembly.grant.source.partition,
         ranges: ranges.collect(),
+        reason: None,
     }
 }
 

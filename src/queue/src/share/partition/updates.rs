@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use quorate_metadata::{CommittedOffset, OpenRecordChanges, QueueBase, QueueUpdate, QueueUpdateId};
+use quorate_metadata::{
+    CommittedOffset, OpenRecordChanges, QueueBase, QueueState, QueueUpdate, QueueUpdateId,
+};
 use quorate_types::{LeaderEpoch, Offset};
 
 use crate::share::partition::{PendingUpdate, SharePartition};
@@ -107,6 +109,37 @@ impl SharePartition {
     /// reset. The queue must then be loaded again, and the outcome of the unanswered acknowledgments is unknown.
     #[must_use]
     pub(crate) fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
+        let is_valid = self.take_version(committed);
+        if is_valid && let Some(state) = committed.and_then(|committed| committed.queue.as_ref()) {
+            self.take_retries(state);
+        }
+        is_valid
+    }
+
+    /// Opens the records that retries of dead letters have added to the stored state (Q20).
+    fn take_retries(&mut self, state: &QueueState) {
+        let known_retries = std::mem::replace(&mut self.known_retries, state.retries);
+        if known_retries == state.retries {
+            return;
+        }
+
+        for (&offset, &record) in &state.open {
+            if record.retry <= known_retries {
+                continue;
+            }
+            // One image can show both the commit of a letter and its retry.
+            if self.backlog.dead().contains(&offset) {
+                self.finish(offset);
+            }
+            self.backlog.reopen(offset, record.retry);
+            self.stored_open.insert(offset, record);
+            if let Some(pending) = &mut self.pending {
+                pending.open.entry(offset).or_insert(record);
+            }
+        }
+    }
+
+    fn take_version(&mut self, committed: Option<&CommittedOffset>) -> bool {
         let base = QueueBase::of(committed);
         if base == self.base {
             return true;
