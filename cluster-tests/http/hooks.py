@@ -60,6 +60,10 @@ def before_call(context, case, kwargs):
     query = case.query
     if not isinstance(query, dict):
         return
+    if isinstance(query.get("topic"), list) and choices.random() < 0.9:
+        # Records come back at once, unlike an empty response.
+        query["topic"] = [choices.choice(TOPICS)]
+        query.setdefault("from", "earliest")
     if (wait := number_in(query, "wait_ms")) and wait <= 30_000:
         query["wait_ms"] = min(wait, 20)
     # A write with a very short timeout would rightly get status 504.

@@ -58,5 +58,5 @@ def test_every_response_conforms_to_the_openapi_document(cluster, tmp_path):
 
     counts = request_counts(url)
     assert [(route, status) for route, status in counts if status >= 500] == []
-    for route in ("list_topics", "describe_topic", "write", "read"):
+    for route in ("list_topics", "describe_topic", "write", "read", "receive"):
         assert (route, 200) in counts, f"no request to the route {route} has succeeded"

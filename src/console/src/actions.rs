@@ -239,6 +239,18 @@ async fn delete_group(console: &Console, form: &PageUrl) -> Result<String, FormE
     Ok("/groups".to_owned())
 }
 
+async fn retry_dead_letters(console: &Console, form: &PageUrl) -> Result<String, FormError> {
+    let id = group(form)?;
+    let result = console.caller().groups().retry_dead_letters(&id).await?;
+    Ok(format!(
+        "/groups/{}?retried={}&skipped={}&more={}",
+        segment(id.as_str()),
+        result.retried,
+        result.skipped,
+        result.has_more
+    ))
+}
+
 async fn abort_transaction(console: &Console, form: &PageUrl) -> Result<(), FormError> {
     let id = form
         .get("producer")
@@ -336,6 +348,13 @@ pub(crate) async fn act(
         "remove-acl" => security::remove_acl(&console, &form).await,
         "set-quota" => security::set_quota(&console, &form).await,
         "remove-quota" => security::remove_quota(&console, &form).await,
+        "retry-dead-letters" => match retry_dead_letters(&console, &form).await {
+            Ok(next) => Ok(next),
+            Err(error) => {
+                let back = format!("/groups/{}", segment(form.get("group").unwrap_or_default()));
+                return refusal(&console, &error.reason, &back);
+            }
+        },
         "abort-transaction" => match abort_transaction(&console, &form).await {
             Ok(()) => Ok("/".to_owned()),
             Err(error) => return refusal(&console, &error.reason, "/"),

@@ -62,6 +62,7 @@ pub use logs::reader::responses::{FetchPermits, ReadResponse};
 pub use logs::reader::{PartitionReader, READ_PERMITS, StreamReaders};
 pub use logs::skipping::RecordFormat;
 pub use name_pattern::{Alphabet, NamePattern};
+pub use quorate_config::QueueStart;
 pub use quorate_queue::{AcknowledgeType, Acknowledgments, Delivery};
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use schemas::changes::DeletionTarget;

@@ -12,6 +12,7 @@ mod page;
 mod parameters;
 mod partition_feed;
 mod problem;
+mod queues;
 mod reads;
 mod registry;
 mod state;
@@ -33,7 +34,9 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use quorate_auth::QuotaKind;
-use quorate_gateway::{Admission, Caller, Gateway, RequestKind, client_span};
+use quorate_gateway::{
+    AcknowledgeType, Admission, Caller, Gateway, RequestKind, WorkerPool, client_span,
+};
 use quorate_insight::Insight;
 use quorate_net::{Peer, SharedLimit};
 use tokio_util::sync::CancellationToken;
@@ -56,6 +59,8 @@ enum HttpRoute<'a> {
     Write(&'a str),
     Read(&'a str),
     Follow(&'a str),
+    Receive(&'a str),
+    Acknowledge(&'a str, AcknowledgeType),
     Registry(&'a RegistryRoute),
 }
 
@@ -76,13 +81,30 @@ impl<'a> HttpRoute<'a> {
             }
             ["topics", topic, "records"] if wants_events => (Self::Follow(topic), "GET, POST"),
             ["topics", topic, "records"] => (Self::Read(topic), "GET, POST"),
+            ["queues", queue, "receive"] => (Self::Receive(queue), "POST"),
+            ["queues", queue, "accept"] => {
+                (Self::Acknowledge(queue, AcknowledgeType::Accept), "POST")
+            }
+            ["queues", queue, "release"] => (
+                Self::Acknowledge(queue, AcknowledgeType::Release(None)),
+                "POST",
+            ),
+            ["queues", queue, "reject"] => {
+                (Self::Acknowledge(queue, AcknowledgeType::Reject), "POST")
+            }
+            ["queues", queue, "renew"] => {
+                (Self::Acknowledge(queue, AcknowledgeType::Renew), "POST")
+            }
             _ => {
                 let message = "the HTTP API has no such path; see /v1/openapi.json";
                 return Err(Problem::invalid(message).with_status(StatusCode::NOT_FOUND));
             }
         };
 
-        if head.method != Method::GET {
+        if !methods
+            .split(", ")
+            .any(|method| method == head.method.as_str())
+        {
             let problem = Problem::invalid(format!("this path supports only {methods}"));
             let problem = problem.with_status(StatusCode::METHOD_NOT_ALLOWED);
             return Err(problem.with_header(ALLOW, HeaderValue::from_static(methods)));
@@ -99,6 +121,8 @@ impl<'a> HttpRoute<'a> {
             Self::Write(_) => "write",
             Self::Read(_) => "read",
             Self::Follow(_) => "follow",
+            Self::Receive(_) => "receive",
+            Self::Acknowledge(..) => "acknowledge",
             Self::Registry(route) => route.name(),
         }
     }
@@ -109,6 +133,7 @@ impl<'a> HttpRoute<'a> {
 pub fn router(
     gateway: Gateway,
     insight: Insight,
+    workers: Arc<dyn WorkerPool>,
     admission: Arc<Admission>,
     config: HttpConfig,
     stopping: CancellationToken,
@@ -116,6 +141,7 @@ pub fn router(
     let api = HttpApi {
         gateway,
         insight,
+        workers,
         config,
         retried_bytes: SharedLimit::new(admission.request_bytes().capacity() / 4),
         admission,
@@ -214,7 +240,7 @@ impl HttpApi {
         browsers::check_host(self, peer, head, &caller)?;
 
         let kind = match route {
-            HttpRoute::Follow(_) => RequestKind::Stream,
+            HttpRoute::Follow(_) | HttpRoute::Receive(_) => RequestKind::Stream,
             HttpRoute::Read(_) if parameters.has("wait_ms") => RequestKind::Stream,
             _ => RequestKind::Single,
         };
@@ -244,11 +270,13 @@ impl HttpApi {
         body: Body,
         caller: &Caller,
     ) -> Result<Response, Problem> {
-        let quota = match route {
-            HttpRoute::Write(_) => QuotaKind::ProducerByteRate,
-            _ => QuotaKind::RequestPercentage,
-        };
-        caller.quotas().throttle(quota).await?;
+        let quotas = caller.quotas();
+        match route {
+            HttpRoute::Write(_) => quotas.throttle(QuotaKind::ProducerByteRate).await?,
+            // A delayed outcome could lose its lock (Q16).
+            HttpRoute::Acknowledge(..) => quotas.throttle_briefly().await,
+            _ => quotas.throttle(QuotaKind::RequestPercentage).await?,
+        }
 
         match route {
             HttpRoute::OpenApi => {
@@ -261,6 +289,15 @@ impl HttpApi {
                     route,
                     parameters,
                     body,
+                ))
+                .await
+            }
+            HttpRoute::Receive(queue) => {
+                Box::pin(queues::receive(self, caller, queue, parameters)).await
+            }
+            HttpRoute::Acknowledge(queue, kind) => {
+                Box::pin(queues::acknowledge(
+                    self, caller, queue, kind, parameters, body,
                 ))
                 .await
             }

@@ -24,7 +24,7 @@ use crate::reads::selection::Selection;
 use crate::topics::find_topic;
 
 pub(crate) const MAX_LIMIT: usize = 10_000;
-const MAX_WAIT_MS: u64 = 30_000;
+pub(crate) const MAX_WAIT_MS: u64 = 30_000;
 /// How long a request waits for the leaders of its partitions.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 

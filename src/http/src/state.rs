@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_gateway::{Admission, Gateway};
+use quorate_gateway::{Admission, Gateway, WorkerPool};
 use quorate_insight::Insight;
 use quorate_net::SharedLimit;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +19,7 @@ pub struct HttpConfig {
 pub(crate) struct HttpApi {
     pub(crate) gateway: Gateway,
     pub(crate) insight: Insight,
+    pub(crate) workers: Arc<dyn WorkerPool>,
     pub(crate) config: HttpConfig,
     pub(crate) admission: Arc<Admission>,
     /// The part of [`Admission::request_bytes`] that writes may keep while they wait for an unavailable partition.

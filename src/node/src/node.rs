@@ -280,6 +280,7 @@ impl Node {
         let http_api = quorate_http::router(
             gateway.clone(),
             insight.clone(),
+            Arc::new(grpc.clone()),
             Arc::clone(&admission),
             http_config(&settings),
             stop_http_streams.clone(),

@@ -19,6 +19,7 @@ use crate::commands::link::args::LinkCommand;
 use crate::commands::log::args::LogCommand;
 use crate::commands::partition::args::PartitionCommand;
 use crate::commands::produce::args::ProduceArgs;
+use crate::commands::queue::args::QueueCommand;
 use crate::commands::recover::args::RecoverArgs;
 use crate::commands::schema::args::SchemaCommand;
 use crate::commands::security::args::{
@@ -80,6 +81,14 @@ pub enum Command {
             quorate group reset-offsets billing --topic orders --to-earliest"
     )]
     Group(GroupCommand),
+    /// Create and list queues, which give each record to one worker, and retry their dead letters
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate queue create mailers --topic jobs\n  \
+            quorate queue retry mailers"
+    )]
+    Queue(QueueCommand),
     /// List, show, register, check and delete the schemas in the built-in schema registry
     #[command(
         subcommand,

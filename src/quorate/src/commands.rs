@@ -12,6 +12,7 @@ pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod partition;
 pub(crate) mod produce;
+pub(crate) mod queue;
 mod reading;
 pub(crate) mod recover;
 pub(crate) mod schema;

@@ -147,6 +147,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Produce(args) => commands::produce::run(&global, args).await,
         Command::Consume(args) => commands::consume::run(&global, args).await,
         Command::Group(action) => commands::group::run(&global, action).await,
+        Command::Queue(action) => commands::queue::run(&global, action).await,
         Command::Schema(action) => commands::schema::run(&global, action).await,
         Command::Transaction(action) => commands::transaction::run(&global, action).await,
         Command::Broker(action) => commands::broker::run(&global, action).await,

@@ -404,6 +404,9 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
         (regions.add("lag", "panel", &lag_chart(lag_samples)))
         @if group.is_queue {
             (regions.add("topics", "panel", &view.topics))
+            @if let Some(letters) = queue::dead_letters(console, &image, &id, url) {
+                (regions.add("letters", "panel", &letters))
+            }
             (regions.add("partitions", "panel", &view.partitions))
             (regions.add("members", "panel", &view.members))
         } @else {

@@ -26,7 +26,7 @@ use crate::output::{self, Column, or_dash};
 
 pub(crate) async fn run(global: &Global, command: GroupCommand) -> Outcome {
     match command {
-        GroupCommand::List => list(global).await,
+        GroupCommand::List => list(global, ListedGroups::All).await,
         GroupCommand::Describe { group } => {
             let client = client(global)?;
             let response = client.describe_group(&group).await;
@@ -61,10 +61,18 @@ struct GroupRow {
     behind: String,
 }
 
-async fn list(global: &Global) -> Outcome {
+/// The groups that a list shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListedGroups {
+    All,
+    Queues,
+}
+
+pub(crate) async fn list(global: &Global, listed: ListedGroups) -> Outcome {
     let client = client(global)?;
     let (response, latest) = join(client.list_groups(), Latest::read(&client)).await;
-    let groups = response.map_err(|error| client_failure("cannot list groups", &error))?;
+    let mut groups = response.map_err(|error| client_failure("cannot list groups", &error))?;
+    groups.retain(|group| listed == ListedGroups::All || group.is_queue);
 
     match global.output {
         OutputFormat::Json => {

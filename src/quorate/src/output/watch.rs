@@ -13,6 +13,7 @@ use crate::commands::cluster::args::ClusterCommand;
 use crate::commands::group::args::GroupCommand;
 use crate::commands::link::args::LinkCommand;
 use crate::commands::partition::args::PartitionCommand;
+use crate::commands::queue::args::QueueCommand;
 use crate::commands::schema::args::SchemaCommand;
 use crate::commands::topic::args::TopicCommand;
 use crate::commands::transaction::TransactionCommand;
@@ -31,6 +32,9 @@ fn is_read_only(command: &Command) -> bool {
                 action,
                 TopicCommand::List { .. } | TopicCommand::Describe { .. }
             )
+        }
+        Command::Queue(action) => {
+            matches!(action, QueueCommand::List | QueueCommand::Describe { .. })
         }
         Command::Group(action) => {
             matches!(action, GroupCommand::List | GroupCommand::Describe { .. })

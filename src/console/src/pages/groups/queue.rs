@@ -5,13 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use maud::{Html, html};
+use quorate_auth::{Operation, Resource};
+use quorate_config::ConsoleMode;
 use quorate_metadata::{Group, MetadataImage};
 use quorate_queue::QueueStatus;
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{GroupId, PartitionId, TopicName};
 
 use super::{GroupView, MAX_ROWS, member_rows, reset_link, time_lag};
-use crate::address::segment;
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 
 /// The columns with numbers of records: the heading, its explanation, and the number.
@@ -33,8 +35,8 @@ const COLUMNS: [Column; 6] = [
         |status| status.held_back,
     ),
     (
-        "Dead",
-        "Given up, and waiting to be written to the dead-letter topic",
+        "Letters pending",
+        "Given up, but not written to the dead-letter topic yet",
         |status| status.dead,
     ),
     (
@@ -114,6 +116,59 @@ pub(super) async fn view(
         partitions: list_partitions(&partitions),
         partition_count: partitions.len(),
     }
+}
+
+/// Renders the link to a queue's dead letters, and the button that retries them. `url` has the result of the last retry.
+/// `None` if the queue has no dead-letter topic that the caller may describe.
+pub(super) fn dead_letters(
+    console: &Console,
+    image: &MetadataImage,
+    id: &GroupId,
+    url: &PageUrl,
+) -> Option<Html> {
+    let topic = image.group_settings(id).dead_letter_topic?;
+    let resource = Resource::topic(topic.as_str());
+    if !console.caller().may(Operation::Describe, resource) {
+        return None;
+    }
+
+    let quote = if id.as_str().contains('"') { '\'' } else { '"' };
+    let filter = format!("header.__dlq.errors.group = {quote}{id}{quote}");
+    let letters = format!(
+        "/topics/{}/messages?where={}",
+        segment(topic.as_str()),
+        segment(&filter)
+    );
+    let count = |name: &str| url.get(name).and_then(|text| text.parse::<u64>().ok());
+
+    Some(html! {
+        header {
+            h2 { "Dead letters" }
+            @if console.config().mode == ConsoleMode::On {
+                form.r method="post" action="/do/retry-dead-letters" {
+                    input type="hidden" name="group" value=(id);
+                    button { "Retry dead letters" }
+                }
+            }
+        }
+        @if let Some(retried) = count("retried") {
+            p.more role="status" {
+                "Retried " (counted(retried, "dead letter", "dead letters")) "."
+                @if let Some(skipped @ 1..) = count("skipped") {
+                    " Skipped " (with_commas(skipped)) ", because the queue's topics no longer have their records."
+                }
+                @if url.get("more") == Some("true") { " More may remain, so retry again when the workers have caught up." }
+            }
+        }
+        p.more {
+            "Records that are given up get a letter in " (topic) ". "
+            a href=(letters) { "Show the letters of this queue" }
+        }
+        p.more.q {
+            "A retry delivers their records again, to this queue only, and passes over letters that were retried before. "
+            "The equivalent command is " code { "quorate queue retry " (id) } "."
+        }
+    })
 }
 
 fn count_headings() -> Html {

@@ -19,12 +19,12 @@ pub enum GroupCommand {
     /// and its settings if any is set. For a queue, show its workers and the state of its records
     #[command(after_help = "Example:\n  quorate group describe billing\n\n\
         The records of a queue:\n  \
-        WAITING       wait for a worker\n  \
-        IN PROGRESS   are with a worker\n  \
-        DELAYED       wait for the end of a backoff, or for their delivery time\n  \
-        HELD BACK     wait for an earlier record with the same key\n  \
-        DEAD          were given up, and wait to be written to the dead-letter topic\n  \
-        GIVEN UP      all that were rejected or reached the delivery limit since the last reset")]
+        WAITING           wait for a worker\n  \
+        IN PROGRESS       are with a worker\n  \
+        DELAYED           wait for the end of a backoff, or for their delivery time\n  \
+        HELD BACK         wait for an earlier record with the same key\n  \
+        LETTERS PENDING   were given up, but their dead letters are not written yet\n  \
+        GIVEN UP          were rejected or reached the delivery limit, in total since the last reset")]
     Describe {
         /// Name of the group
         #[arg(add = groups())]

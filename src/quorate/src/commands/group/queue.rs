@@ -23,7 +23,9 @@ pub(super) fn status_table(offsets: &[v1::GroupOffset]) -> String {
         Column::number("HELD BACK", |offset| {
             count(offset, |status| status.held_back)
         }),
-        Column::number("DEAD", |offset| count(offset, |status| status.dead)),
+        Column::number("LETTERS PENDING", |offset| {
+            count(offset, |status| status.dead)
+        }),
         Column::number("GIVEN UP", |offset| count(offset, |status| status.given_up)),
     ];
     columns.extend(super::expired_column(offsets));
