@@ -14,6 +14,7 @@ mod remote_reads;
 mod start;
 mod time;
 mod transactions;
+mod turns;
 mod watched_logs;
 
 use std::collections::BTreeMap;

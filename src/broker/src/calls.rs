@@ -31,6 +31,8 @@ pub struct ProduceCall {
     pub first_sequence: FirstSequence,
     /// If set, the batch is appended only if the log ends at this offset (R22).
     pub expected_end: Option<Offset>,
+    /// If set, the batch is appended only if no record at or after this offset has its key (R26).
+    pub key_unchanged_since: Option<Offset>,
     /// How large the batch may be.
     pub size_limit: SizeLimit,
 }
@@ -46,8 +48,14 @@ impl ProduceCall {
             current_epoch: None,
             first_sequence: FirstSequence::Zero,
             expected_end: None,
+            key_unchanged_since: None,
             size_limit: SizeLimit::Topic,
         }
+    }
+
+    /// Whether the write has a condition on the log's end or on its key.
+    pub fn is_conditional(&self) -> bool {
+        self.expected_end.is_some() || self.key_unchanged_since.is_some()
     }
 }
 

@@ -6,6 +6,7 @@
 pub(crate) mod local;
 pub(crate) mod partitioning;
 mod producers;
+pub(crate) mod request_keys;
 
 use std::time::Duration;
 
@@ -210,6 +211,12 @@ impl<'a> Writes<'a> {
         partition: PartitionMetadata,
         call: ProduceCall,
     ) -> Result<PendingWrite, RequestError> {
+        // The result of such a write reveals which keys the log has.
+        if call.key_unchanged_since.is_some() {
+            let logs = self.caller.logs();
+            Box::pin(logs.authorize(Operation::Read, &partition)).await?;
+        }
+
         let accounted_by = match self.pipeline {
             Some(_) => AccountedBy::Connection,
             None => AccountedBy::Broker,

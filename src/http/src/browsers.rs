@@ -87,7 +87,7 @@ pub(crate) fn preflight_response() -> Response {
         (ACCESS_CONTROL_ALLOW_METHODS, "GET, POST"),
         (
             ACCESS_CONTROL_ALLOW_HEADERS,
-            "authorization, client-id, content-type, if-match, last-event-id",
+            "authorization, client-id, content-type, idempotency-key, if-match, last-event-id",
         ),
         (ACCESS_CONTROL_MAX_AGE, "600"),
     ];

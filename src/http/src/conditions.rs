@@ -1,4 +1,5 @@
-//! The `If-Match` of a conditional write (R22).
+//! The parts of a request that can keep it from being written: `If-Match` (R22), `Idempotency-Key` (R25) and
+//! `if_key_unchanged_since` (R26).
 //!
 //! An `ETag` is the cursor of one partition. It matches only the log that it came from, and not one that ends at the same
 //! offset after an unclean election or in a new topic with the same name.
@@ -6,19 +7,41 @@
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use quorate_broker::ProduceCall;
-use quorate_gateway::PartitionMetadata;
+use quorate_gateway::{PartitionMetadata, UNREACHABLE_END};
 use quorate_types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 use crate::cursor::{Cursor, Position, topic_tag};
+use crate::parameters::Parameters;
 use crate::problem::Problem;
 
-/// An offset at which no log ends.
-const UNREACHABLE_END: Offset = Offset::new(i64::MAX as u64);
+const MAX_IDEMPOTENCY_KEY_LEN: usize = 255;
+
+/// Reads the `Idempotency-Key` header. The IETF draft puts the key in quotes, but most clients omit them.
+pub(crate) fn idempotency_key(head: &Parts) -> Result<Option<String>, Problem> {
+    let mut headers = head.headers.get_all("idempotency-key").into_iter();
+    let Some(header) = headers.next() else {
+        return Ok(None);
+    };
+
+    let text = header.to_str().unwrap_or_default();
+    let unquoted = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    let key = unquoted.unwrap_or(text);
+    if !(1..=MAX_IDEMPOTENCY_KEY_LEN).contains(&key.len()) || headers.next().is_some() {
+        return Err(Problem::invalid(format!(
+            "Idempotency-Key must be one key of 1 to {MAX_IDEMPOTENCY_KEY_LEN} ASCII characters, such as a UUID"
+        )));
+    }
+    Ok(Some(key.to_owned()))
+}
 
 pub(crate) enum Condition {
     /// The log ends at this offset, whatever it contains.
     End(Offset),
     Tag(Cursor),
+    /// No record at or after this offset has the key of the write.
+    KeyUnchangedSince(Offset),
 }
 
 /// A partition's log between two unclean elections. Within it, every offset keeps its record.
@@ -52,7 +75,21 @@ impl LogVersion {
 }
 
 impl Condition {
-    pub(crate) fn parse(head: &Parts) -> Result<Option<Self>, Problem> {
+    pub(crate) fn parse(
+        head: &Parts,
+        parameters: &mut Parameters,
+    ) -> Result<Option<Self>, Problem> {
+        let since = parameters.number("if_key_unchanged_since", 0..=i64::MAX as u64)?;
+        match (Self::from_headers(head)?, since) {
+            (Some(_), Some(_)) => Err(Problem::invalid(
+                "specify either If-Match or if_key_unchanged_since, not both",
+            )),
+            (None, Some(since)) => Ok(Some(Self::KeyUnchangedSince(Offset::new(since)))),
+            (condition, None) => Ok(condition),
+        }
+    }
+
+    fn from_headers(head: &Parts) -> Result<Option<Self>, Problem> {
         // Ignoring this header would make the write unconditional.
         if head.headers.contains_key(IF_NONE_MATCH) {
             return Err(Problem::invalid(
@@ -87,13 +124,6 @@ impl Condition {
         }
     }
 
-    fn end(&self) -> Offset {
-        match self {
-            Self::End(end) => *end,
-            Self::Tag(tag) => tag.positions[0].offset,
-        }
-    }
-
     pub(crate) fn is_for_other_topic(&self, topic: TopicId) -> bool {
         matches!(self, Self::Tag(tag) if tag.topic_tag != topic_tag(topic))
     }
@@ -108,16 +138,20 @@ impl Condition {
             || tag.positions[0].epoch != log.epoch
     }
 
-    /// Makes the leader check a tag. It refuses the write if there was an election that `partition` does not show. A tag of
+    /// Makes the leader check the condition. It refuses a tag if there was an election that `partition` does not show. A tag of
     /// another log is sent as an impossible end, so that the refusal has the actual one.
     pub(crate) fn apply(&self, partition: &PartitionMetadata, call: &mut ProduceCall) {
-        if let Self::Tag(_) = self {
-            call.current_epoch = Some(partition.registration.leader_epoch);
+        match self {
+            Self::End(end) => call.expected_end = Some(*end),
+            Self::KeyUnchangedSince(offset) => call.key_unchanged_since = Some(*offset),
+            Self::Tag(tag) => {
+                call.current_epoch = Some(partition.registration.leader_epoch);
+                call.expected_end = Some(if self.is_for_other_log(LogVersion::of(partition)) {
+                    UNREACHABLE_END
+                } else {
+                    tag.positions[0].offset
+                });
+            }
         }
-        call.expected_end = Some(if self.is_for_other_log(LogVersion::of(partition)) {
-            UNREACHABLE_END
-        } else {
-            self.end()
-        });
     }
 }

@@ -36,7 +36,10 @@ fn status_of(error: &ErrorInfo) -> StatusCode {
         .zip(offset)
         .is_some_and(|(log, offset)| offset > log.end.get());
     match (error.code, grpc_code(error.code)) {
-        (ErrorCode::UnexpectedEndOffset, _) => StatusCode::PRECONDITION_FAILED,
+        (ErrorCode::UnexpectedEndOffset | ErrorCode::KeyChanged | ErrorCode::OffsetTooOld, _) => {
+            StatusCode::PRECONDITION_FAILED
+        }
+        (ErrorCode::IdempotencyKeyReused, _) => StatusCode::UNPROCESSABLE_ENTITY,
         (ErrorCode::MessageTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
         (ErrorCode::OffsetOutOfRange, _) if is_beyond_end => StatusCode::BAD_REQUEST,
         (ErrorCode::DataLoss | ErrorCode::InconsistentTopicId, _) | (_, GrpcCode::OutOfRange) => {

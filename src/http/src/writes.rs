@@ -25,7 +25,7 @@ use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use crate::body::{BodyLimit, read_body};
-use crate::conditions::{Condition, LogVersion};
+use crate::conditions::{Condition, LogVersion, idempotency_key};
 use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::unavailable;
@@ -57,6 +57,7 @@ pub(crate) struct WriteRequest {
     partition: Option<PartitionId>,
     timeout_ms: u32,
     condition: Option<Condition>,
+    idempotency_key: Option<String>,
     format: BodyFormat,
     body: Bytes,
     /// Covers the body, and later its batches.
@@ -95,8 +96,9 @@ pub(crate) async fn receive(
         .number("timeout_ms", 1..=MAX_TIMEOUT_MS)?
         .unwrap_or(0);
     let format = body_format(head, &mut parameters)?;
+    let condition = Condition::parse(head, &mut parameters)?;
     parameters.finish()?;
-    let condition = Condition::parse(head)?;
+    let idempotency_key = idempotency_key(head)?;
     // The tag may come from a node whose image is newer than this one's.
     if condition
         .as_ref()
@@ -112,6 +114,7 @@ pub(crate) async fn receive(
         partition,
         timeout_ms,
         condition,
+        idempotency_key,
         format,
         body,
         _memory: memory,
@@ -314,25 +317,36 @@ pub(crate) async fn write(
     for record in &mut records {
         record.partition = record.partition.or(request.partition);
     }
+    if matches!(condition, Some(Condition::KeyUnchangedSince(_)))
+        && records.iter().any(|record| record.key.is_none())
+    {
+        return Err(Problem::invalid(
+            "if_key_unchanged_since requires a key; add the parameter key, or give each record the same key",
+        ));
+    }
     let spread = match condition {
         Some(_) => Spread::OnePartition,
         None => Spread::Any,
     };
-    let (batches, placement) = caller.writes().split(topic, records, spread).await?;
 
     // A client of this API has no retries of its own.
     let retry_permit = LazyLock::new(|| api.retried_bytes.try_acquire(&caller.tenant(), size));
     let may_wait = || !api.stopping.is_cancelled() && retry_permit.is_some();
+    let retries = Retries::DuringFailover(&may_wait);
+    let time_left = || deadline.saturating_duration_since(Instant::now());
+
+    let writes = caller.writes();
+    let (batches, placement) = match &request.idempotency_key {
+        Some(key) => {
+            writes
+                .split_with_key(topic, records, spread, key, time_left(), retries)
+                .await?
+        }
+        None => writes.split(topic, records, spread).await?,
+    };
     let writes = stream::iter(batches).map(|(partition, batch)| {
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        let call = ProduceCall::new(partition, batch, timeout);
-        write_batch(
-            caller,
-            topic,
-            call,
-            condition,
-            Retries::DuringFailover(&may_wait),
-        )
+        let call = ProduceCall::new(partition, batch, time_left());
+        write_batch(caller, topic, call, condition, retries)
     });
     let (results, tags): (Vec<_>, Vec<_>) = writes.buffered(CONCURRENT_WRITES).unzip().await;
     let tag = match &tags[..] {
@@ -340,19 +354,22 @@ pub(crate) async fn write(
         _ => None,
     };
 
+    let is_repeatable = condition.is_some() || request.idempotency_key.is_some();
     let records = placement
         .record_results(&results)
         .map(|(partition, result)| WriteResult {
             partition: partition.get(),
             offset: result.unwrap_or_default().map(Offset::get),
             code: result.err().map(|error| error.code.name()),
-            retry_safe: result.err().map(|error| !error.may_have_been_written()),
+            retry_safe: result
+                .err()
+                .map(|error| is_repeatable || !error.may_have_been_written()),
         });
     let records: Vec<_> = records.collect();
     if let Some(error) = placement.first_error(&results) {
         let may_be_written = error.may_have_been_written();
         let mut problem =
-            Problem::from(error).with_member("retry_safe", !may_be_written || condition.is_some());
+            Problem::from(error).with_member("retry_safe", is_repeatable || !may_be_written);
         if let Some(tag) = tag {
             problem = problem.with_header(ETAG, tag);
         }

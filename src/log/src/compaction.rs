@@ -416,7 +416,8 @@ impl<D: Dir> CompactionTicket<D> {
         )
     }
 
-    /// The base offsets of each producer's last batches below `end`, from which the producer state is rebuilt.
+    /// The base offsets of each producer's last batches below `end` and of those with recent idempotency keys, from which
+    /// the producer state is rebuilt.
     fn last_batches(
         &self,
         segments: &[Arc<Segment<D>>],
@@ -430,7 +431,8 @@ impl<D: Dir> CompactionTicket<D> {
 
         let states = load_producers(&*rewriter.dir, &rewriter.folder, segments, end, has_gaps)?;
         let batches = states.iter().flat_map(|producer| producer.last);
-        Ok(batches.map(|(_, _, base)| base).collect())
+        let bases = batches.map(|(_, _, base)| base);
+        Ok(bases.chain(states.request_keys().offsets()).collect())
     }
 
     /// Fills `map` with the last offset of each key from the clean end on. Returns the offset that it reached, which is

@@ -75,7 +75,7 @@ pub use image::store::remote_log::{
     TopicFolder,
 };
 pub use image::store::state::{DeletedTopic, DeletionId, StoreAccess, StoreState, TopicRemains};
-pub use image::topic::Topic;
+pub use image::topic::{Topic, TopicGrowth};
 pub use image::transactions::{
     BegunTransaction, OffsetRoute, TransactionStatus, TransactionalProducer, Transactions,
 };

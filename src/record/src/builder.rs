@@ -16,7 +16,7 @@ pub struct BatchBuilder {
     body: Vec<u8>,
     count: u32,
     next_offset_delta: u32,
-    base_timestamp: Timestamp,
+    base_timestamp: Option<Timestamp>,
     max_timestamp: Timestamp,
 }
 
@@ -29,7 +29,7 @@ impl BatchBuilder {
             body: Vec::with_capacity(HEADER_LEN),
             count: 0,
             next_offset_delta: 0,
-            base_timestamp: Timestamp::default(),
+            base_timestamp: None,
             max_timestamp: Timestamp::default(),
         }
     }
@@ -38,6 +38,14 @@ impl BatchBuilder {
     #[must_use]
     pub fn producer(mut self, tag: ProducerTag) -> Self {
         self.producer = Some(tag);
+        self
+    }
+
+    /// Sets the header's base timestamp, which is otherwise the first record's. Call it before adding a record, and only
+    /// for a batch with an idempotency key (R25).
+    #[must_use]
+    pub fn base_timestamp(mut self, timestamp: Timestamp) -> Self {
+        self.base_timestamp = Some(timestamp);
         self
     }
 
@@ -96,14 +104,12 @@ impl BatchBuilder {
     ) {
         if self.count == 0 {
             self.body.resize(HEADER_LEN, 0);
-            self.base_timestamp = timestamp;
             self.max_timestamp = timestamp;
         }
         self.max_timestamp = self.max_timestamp.max(timestamp);
 
-        let timestamp_delta = timestamp
-            .millis()
-            .wrapping_sub(self.base_timestamp.millis());
+        let base_timestamp = *self.base_timestamp.get_or_insert(timestamp);
+        let timestamp_delta = timestamp.millis().wrapping_sub(base_timestamp.millis());
         let offset_delta = i64::from(self.next_offset_delta);
         // The first byte holds the record's attributes, which are unused.
         let length = 1
@@ -161,7 +167,7 @@ impl BatchBuilder {
             is_control: false,
             is_transactional: false,
             last_offset_delta: self.next_offset_delta - 1,
-            base_timestamp: self.base_timestamp,
+            base_timestamp: self.base_timestamp.unwrap_or_default(),
             max_timestamp: self.max_timestamp,
             producer: self.producer,
             record_count: self.count,

@@ -304,7 +304,9 @@ impl BatchHeader {
     /// 1.45.1 leaves `max_timestamp` unset, and that field is wrong until the leader has corrected it.
     pub fn newest(&self) -> Timestamp {
         // `base_timestamp` belongs to the first record, which compaction may have removed unless the batch is dense.
-        if self.timestamp_type == TimestampType::CreateTime && self.is_dense() {
+        // In a batch with an idempotency key, it is the time of the request instead (R25).
+        let has_request_key = self.producer.is_some_and(|tag| tag.id.is_request_key());
+        if self.timestamp_type == TimestampType::CreateTime && self.is_dense() && !has_request_key {
             self.max_timestamp.max(self.base_timestamp)
         } else {
             self.max_timestamp

@@ -4,10 +4,15 @@
 //! A producer that has appended nothing for a long time is forgotten (KIP-854), unless it has an open transaction
 //! (TX-8).
 
+pub(crate) mod request_keys;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_types::{Decision, Offset, ProducerEpoch, ProducerId, Sequence, TransactionKey};
+use quorate_types::{
+    Decision, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TransactionKey,
+};
 
+use self::request_keys::{RequestKeys, take};
 use crate::header::{BatchHeader, ProducerTag};
 
 /// How many batches to remember for each producer. As in Kafka, a producer may have this many
@@ -164,6 +169,8 @@ pub struct ProducerStates {
     by_end: BTreeSet<(Offset, ProducerId)>,
     /// The producers with an open transaction, ordered by its first offset.
     open: BTreeSet<(Offset, ProducerId)>,
+    /// These are kept apart, so that they never displace a producer.
+    request_keys: RequestKeys,
     markers_end: Offset,
     records_end: Offset,
 }
@@ -243,6 +250,9 @@ impl ProducerStates {
         }
 
         let Some(tag) = header.producer else { return };
+        if tag.id.is_request_key() {
+            return self.request_keys.update(&tag, header);
+        }
         let id = tag.id.first();
         if header.is_control {
             self.markers_end = header.end_offset();
@@ -348,17 +358,19 @@ impl ProducerStates {
                 states.insert(entry);
             }
         }
+        states.request_keys.add_unknown(&self.request_keys, start);
         states
     }
 
-    /// Whether `other` has a producer or an end of the records that is unknown here.
+    /// Whether `other` has a producer, an idempotency key or an end of the records that is unknown here.
     pub fn lacks_any_of(&self, other: &Self) -> bool {
         let mut ids = other.producers.keys();
         (self.records_end == Offset::ZERO && other.records_end > Offset::ZERO)
             || ids.any(|id| !self.producers.contains_key(id))
+            || self.request_keys.lacks_any_of(&other.request_keys)
     }
 
-    /// Adds the producers of `other` that are unknown here, up to the limit on their number. Also adopts its end of the
+    /// Adds the producers and idempotency keys of `other` that are unknown here, up to the limit on their number. Also adopts its end of the
     /// records if none is known here.
     pub fn add_unknown(&mut self, other: &Self) {
         if self.records_end == Offset::ZERO {
@@ -369,6 +381,18 @@ impl ProducerStates {
                 self.insert(producer.clone());
             }
         }
+        let no_limit = Offset::new(u64::MAX);
+        self.request_keys.add_unknown(&other.request_keys, no_limit);
+    }
+
+    /// The idempotency keys (R25).
+    pub fn request_keys(&self) -> &RequestKeys {
+        &self.request_keys
+    }
+
+    /// Forgets the idempotency keys whose lifetime has ended at `now`, which must be the agreed cluster time.
+    pub fn expire_request_keys(&mut self, now: Timestamp) {
+        self.request_keys.expire(now);
     }
 
     /// The open transaction of the producer with this ID.
@@ -426,9 +450,9 @@ impl ProducerStates {
         self.producers.len()
     }
 
-    /// Whether no producer is known.
+    /// Whether no producer and no idempotency key is known.
     pub fn is_empty(&self) -> bool {
-        self.producers.is_empty()
+        self.producers.is_empty() && self.request_keys.is_empty()
     }
 
     /// All producers, ordered by ID.
@@ -461,6 +485,7 @@ impl ProducerStates {
             }
         }
 
+        self.request_keys.encode(&mut out);
         out.extend_from_slice(&self.records_end.get().to_be_bytes());
         if self.markers_end > Offset::ZERO || !self.open.is_empty() {
             let open = self
@@ -508,6 +533,8 @@ impl ProducerStates {
             states.insert(producer);
         }
 
+        states.request_keys = RequestKeys::decode(&mut rest)?;
+
         let offset = |bytes: [u8; 8]| Offset::from_signed(i64::from_be_bytes(bytes)).ok();
         states.records_end = offset(take(&mut rest)?)?;
         if !rest.is_empty() {
@@ -523,12 +550,6 @@ impl ProducerStates {
         }
         Some(states)
     }
-}
-
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (head, tail) = rest.split_first_chunk::<N>()?;
-    *rest = tail;
-    Some(*head)
 }
 
 #[cfg(test)]

@@ -94,6 +94,11 @@ impl Scan<'_> {
         }))
     }
 
+    /// The decompressed size of the records that have been read.
+    pub fn bytes_read(&self) -> usize {
+        self.bytes_read
+    }
+
     /// Starts the next record by reading its length, which is never negative.
     fn read_length(&mut self) -> Result<i32, BatchError> {
         let length = read_int(&mut self.body)?;

@@ -14,7 +14,7 @@ use quorate_log::{
     LogStart, ReadError, RepairError, RepairTicket, Repaired,
 };
 use quorate_metadata::{Command, MetadataImage, Transactions};
-use quorate_record::{Batch, MirrorRange};
+use quorate_record::{Batch, MirrorRange, RequestKeyError};
 use quorate_types::{
     Acks, ByteSize, ClusterTime, ErrorCode, Lanes, LeaderEpoch, LinkName, NodeId, Offset,
     ProducerEpoch, ProducerId, Sequence, SubscriptionId, Timestamp, TransactionKey,
@@ -216,7 +216,30 @@ pub struct Produce {
     pub first_sequence: FirstSequence,
     /// Makes the request conditional: the batch is appended only if the log ends at this offset (R22).
     pub expected_end: Option<Offset>,
+    /// Makes the request conditional: the batch is appended only if this search has not found its key (R26).
+    pub key_scan: Option<KeyScan>,
     pub size_limit: SizeLimit,
+}
+
+/// The result of a [`KeyScanner`](crate::KeyScanner).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyScan {
+    /// The leader epoch and the log's generation when the search began. It is void once either has changed.
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) generation: u64,
+    /// The first offset that the writer has not read.
+    pub(crate) since: Offset,
+    pub(crate) outcome: KeyScanOutcome,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyScanOutcome {
+    /// The search has reached this offset without finding the key.
+    AbsentBelow(Offset),
+    /// The record at this offset has the key.
+    FoundAt(Offset),
+    /// Records may have been removed, or there are too many.
+    TooOld,
 }
 
 /// A request to append records that a link has fetched (LK-6). It is answered like a write with `acks=1`.
@@ -507,6 +530,29 @@ pub enum ProduceError {
     /// The log does not end where a conditional request expects. The records below `end` are committed (R22).
     #[error("nothing was written, because the log ends at offset {end} and not at {expected}")]
     UnexpectedEnd { expected: Offset, end: Offset },
+    /// A committed record that the writer has not read has the batch's key (R26).
+    #[error(
+        "nothing was written, because the record at offset {offset} has the same key; read the key again"
+    )]
+    KeyChanged { offset: Offset },
+    /// The log cannot be searched for the batch's key (R26).
+    #[error(
+        "nothing was written, because more than 64 MiB of records follow offset {since}, or some of them have been \
+         removed; read the key again, and use the next offset of that read"
+    )]
+    OffsetTooOld { since: Offset },
+    /// The writer claims to have read records that do not exist (R26).
+    #[error(
+        "nothing was written, because offset {since} is beyond the end of the log, {end}; use the next offset of a read \
+         of the same key"
+    )]
+    OffsetBeyondEnd { since: Offset, end: Offset },
+    /// The search for the batch's key does not cover the log as it is now (R26). Nothing was appended.
+    #[error("the log has changed while the key was being checked; try again")]
+    StaleKeyScan,
+    /// The batch's idempotency key does not allow it (R25).
+    #[error(transparent)]
+    RequestKey(#[from] RequestKeyError),
     /// The batch leaves a gap in the sequence, or has both old and new sequence numbers.
     #[error("sequence {got} is out of order: expected {expected}")]
     OutOfOrderSequence { expected: Sequence, got: Sequence },
@@ -609,13 +655,22 @@ impl ProduceError {
             Self::NotEnoughReplicas { .. }
             | Self::Handover(_)
             | Self::UnconfirmedSchema
+            | Self::StaleKeyScan
             | Self::ValidationTimedOut
             | Self::TooManyTransactions(_)
             | Self::EarlierTransactionOpen(_) => ErrorCode::NotEnoughReplicas,
             Self::UnexpectedEnd { .. } => ErrorCode::UnexpectedEndOffset,
+            Self::KeyChanged { .. } => ErrorCode::KeyChanged,
+            Self::OffsetTooOld { .. } => ErrorCode::OffsetTooOld,
+            Self::OffsetBeyondEnd { .. } => ErrorCode::InvalidRequest,
+            Self::RequestKey(RequestKeyError::Reused) => ErrorCode::IdempotencyKeyReused,
             Self::Mirror(_) => ErrorCode::PolicyViolation,
-            Self::TimedOut => ErrorCode::RequestTimedOut,
-            Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
+            Self::TimedOut | Self::RequestKey(RequestKeyError::Untimely) => {
+                ErrorCode::RequestTimedOut
+            }
+            Self::Throttled | Self::RequestKey(RequestKeyError::TooMany) => {
+                ErrorCode::ThrottlingQuotaExceeded
+            }
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::InvalidRecord(_) => ErrorCode::InvalidRecord,
             Self::InvalidTimestamp { .. } | Self::TimestampTooOld { .. } => {

@@ -11,6 +11,7 @@
 
 mod isr;
 pub(crate) mod kept_epochs;
+pub(crate) mod key_scan;
 mod mirror;
 pub(crate) mod produce;
 mod push;
@@ -257,9 +258,18 @@ pub(crate) struct DelayedProduce {
     pub(crate) base: Offset,
     pub(crate) deadline: Duration,
     pub(crate) append_time: Option<Timestamp>,
-    /// For a conditional request that is refused once the log is committed up to `base`, the end that it expected (R22).
-    /// Otherwise the request's batch is in the log at `base`.
-    pub(crate) refused_end: Option<Offset>,
+    /// Set for a conditional request that is refused once the log is committed up to `base`. Otherwise the request's batch
+    /// is in the log at `base`.
+    pub(crate) conflict: Option<Conflict>,
+}
+
+/// Why the condition of a produce request does not hold.
+#[derive(Clone, Copy)]
+pub(crate) enum Conflict {
+    /// The log does not end at this expected offset (R22).
+    End(Offset),
+    /// The record at this offset has the batch's key (R26).
+    Key(Offset),
 }
 
 /// A proposed ISR that the image has not confirmed yet.

@@ -37,7 +37,7 @@ mod view;
 pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
-    Action, Clocks, ConfirmedImage, Context, CopyRange, Event, FirstSequence, LeaderLink,
+    Action, Clocks, ConfirmedImage, Context, CopyRange, Event, FirstSequence, KeyScan, LeaderLink,
     NoStreams, Peer, Produce, ProduceError, Produced, ProposalId, ProposalResult, ReadDone,
     ReadKind, ReadPermit, ReadTicket, RequestId, SizeLimit, Status, StreamId, Streams, Timing,
 };
@@ -49,6 +49,7 @@ pub use host::shell::{Input, Output, Shell};
 pub use host::transactions::PartitionTransaction;
 pub use hosting::log_options::log_options;
 pub use leader::kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
+pub use leader::key_scan::KeyScanner;
 pub use leader::produce::check_timestamp;
 pub use messages::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,

@@ -351,6 +351,9 @@ impl<D: Dir> Replica<D> {
             self.on_disk_failure(cx, &error.to_string(), out);
         }
         self.log.note_committed_markers();
+        if let Some(now) = cx.cluster_time.agreed() {
+            self.log.expire_request_keys(now);
+        }
 
         self.expire_records(cx, out);
         self.compact_if_due(cx, out);

@@ -105,6 +105,8 @@ pub(crate) struct Cluster {
     pub(crate) first_sequence: FirstSequence,
     /// The condition of the next produce requests.
     pub(crate) expected_end: Option<Offset>,
+    /// The search for the key of the next produce request.
+    pub(crate) key_scan: Option<crate::KeyScan>,
     /// While set, acks are kept here instead of being delivered.
     pub(crate) kept_acks: Option<Vec<(NodeId, Event)>>,
     /// While set, the results of throttled reads are kept here instead of being delivered.
@@ -188,6 +190,7 @@ impl Cluster {
             requests: 0,
             first_sequence: FirstSequence::Zero,
             expected_end: None,
+            key_scan: None,
             kept_acks: None,
             kept_reads: None,
             cut_off: BTreeSet::new(),
@@ -595,6 +598,7 @@ impl Cluster {
             current_epoch: None,
             first_sequence: self.first_sequence,
             expected_end: self.expected_end,
+            key_scan: self.key_scan.take(),
             size_limit: crate::SizeLimit::Topic,
         };
         self.step(node(to), Event::Produce(produce));

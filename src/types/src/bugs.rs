@@ -305,6 +305,10 @@ pub enum Bug {
     RefuseUncommittedEnd,
     /// The retry of a conditional batch is refused although its original is in the log (violates R22).
     EndOffsetBeforeDuplicate,
+    /// Idempotency keys are forgotten before their lifetime has ended (violates R25).
+    ForgetRequestKeys,
+    /// A batch is appended although the search for its key has not reached the log end (violates R26).
+    TrustStaleKeyScan,
     /// An acknowledgment is answered before the image shows it (violates Q2).
     AnswerBeforeStored,
     /// Dead letters are committed even if the update that removes their records is refused (violates Q10).

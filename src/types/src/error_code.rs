@@ -221,6 +221,12 @@ error_codes! {
     ResourceNotFound = ("RESOURCE_NOT_FOUND", 91), retriable: false;
     /// A conditional write was refused, because the log ends at another offset (R22).
     UnexpectedEndOffset = ("UNEXPECTED_END_OFFSET", -1), retriable: false;
+    /// A conditional write was refused, because a record that the writer has not read has the same key (R26).
+    KeyChanged = ("KEY_CHANGED", -1), retriable: false;
+    /// A conditional write was refused, because the log cannot be searched from the offset that it names (R26).
+    OffsetTooOld = ("OFFSET_TOO_OLD", -1), retriable: false;
+    /// The idempotency key was already used for other records (R25).
+    IdempotencyKeyReused = ("IDEMPOTENCY_KEY_REUSED", -1), retriable: false;
     /// The worker has no lock on the record that it acknowledges (KIP-932).
     InvalidRecordState = ("INVALID_RECORD_STATE", 121), retriable: false;
     /// The connection has no share session for this worker.

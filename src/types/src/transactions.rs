@@ -13,6 +13,8 @@ const ROUND_BITS: u32 = 22;
 /// The number of low bits in an idempotent producer's id that hold its serial number. The 21 bits above them identify
 /// its owner (SEC-38).
 const SERIAL_BITS: u32 = 41;
+/// The highest bit of a serial number, which no allocation reaches. It marks the ids that stand for idempotency keys (R25).
+const REQUEST_BIT: u64 = 1 << (SERIAL_BITS - 1);
 
 /// Identifies the principal that an idempotent producer's id belongs to (SEC-38).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,6 +39,16 @@ impl ProducerId {
     /// Builds the id of an idempotent producer. Only the lowest 41 bits of `serial` are used.
     pub const fn idempotent(owner: ProducerOwner, serial: u64) -> Self {
         Self::new((owner.0 as u64) << SERIAL_BITS | Self::new(serial).serial())
+    }
+
+    /// Builds the id for the batches of a request with an idempotency key, from the lowest 40 bits of the key's hash (R25).
+    pub const fn of_request(owner: ProducerOwner, hash: u64) -> Self {
+        Self::idempotent(owner, hash | REQUEST_BIT)
+    }
+
+    /// Whether this id stands for an idempotency key, and not for a producer.
+    pub const fn is_request_key(self) -> bool {
+        self.get() & (TRANSACTIONAL_BIT | REQUEST_BIT) == REQUEST_BIT
     }
 
     /// The owner of an idempotent producer's id. `None` for a transactional producer, which ACLs protect instead.

@@ -145,10 +145,11 @@ impl Broker {
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
 
+        let hosted = inner.hosted.get(&call.partition);
         let mut lease = None;
         let mut invalid_records = Vec::new();
         let preparation = async {
-            let batch_and_memory = self
+            let (batch, permit) = self
                 .prepare(
                     &call.partition,
                     call.batch,
@@ -168,15 +169,18 @@ impl Broker {
                     });
                 }
             }
-            Ok(batch_and_memory)
+            let turn = self.take_turn(hosted.as_ref(), &batch, call.key_unchanged_since, until);
+            let turn = turn.await?;
+            Ok((batch, permit, turn))
         };
 
         match preparation.await {
-            Ok((batch, permit)) => {
+            Ok((batch, permit, turn)) => {
                 call.batch = batch;
                 let mailbox = inner.mailboxes.of(&call.partition);
                 let mail = Mail::Produce {
                     call,
+                    key_scan: turn.key_scan.map(Box::new),
                     deadline,
                     reply_tx,
                     permit,
@@ -185,6 +189,7 @@ impl Broker {
                 // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
                 // `reply_tx`, and the caller gets an error.
                 let _dropped = self.wait_unless_blocked(until, mailbox.send(mail)).await;
+                drop(turn);
             }
             Err(error) => {
                 count_error(&error);

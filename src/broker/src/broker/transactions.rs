@@ -1,11 +1,12 @@
 //! The broker's API for changing and inspecting transactions.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use quorate_macros::boxed;
 use quorate_metadata::{Tenant, TransactionChange, TransactionResult};
-use quorate_record::ProducerState;
+use quorate_record::{ProducerState, ProducerTag, RequestKey};
 use quorate_types::TopicPartition;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -30,7 +31,7 @@ impl Broker {
     }
 
     /// Sends a query to a replica loop. Returns `None` if the loop is blocked or has stopped.
-    async fn inspect<T>(
+    pub(super) async fn inspect<T>(
         &self,
         mailbox: &Mailbox,
         build: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
@@ -58,6 +59,33 @@ impl Broker {
         transactions.sort_by_key(|transaction| Reverse(transaction.age));
         transactions.truncate(MAX_LISTED);
         Some(transactions)
+    }
+
+    /// The tag with which an idempotency key was written to this node's replica of any of the partitions (R25). A replica loop
+    /// that is blocked is left out.
+    #[boxed]
+    pub async fn find_request_key(
+        &self,
+        mut partitions: Vec<TopicPartition>,
+        key: RequestKey,
+    ) -> Option<ProducerTag> {
+        let inner = &self.inner;
+        partitions.retain(|id| inner.hosted.get(id).is_some());
+        let partitions: Arc<[_]> = partitions.into();
+
+        let mut mailboxes: Vec<&Mailbox> = Vec::new();
+        for mailbox in partitions.iter().map(|id| inner.mailboxes.of(id)) {
+            if !mailboxes.iter().any(|other| std::ptr::eq(*other, mailbox)) {
+                mailboxes.push(mailbox);
+            }
+        }
+
+        let query = |reply_tx| Inspection::RequestKey(Arc::clone(&partitions), key, reply_tx);
+        let mut queries = Vec::new();
+        for mailbox in mailboxes {
+            queries.push(self.inspect(mailbox, query));
+        }
+        join_all(queries).await.into_iter().flatten().next()
     }
 
     /// The idempotent and transactional producers in this node's replica of a partition.

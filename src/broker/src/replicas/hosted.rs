@@ -69,6 +69,10 @@ pub(crate) struct HostedReplica {
     pub(crate) history: RwLock<ReadHistory>,
     pub(crate) remote_progress: Mutex<RemoteProgress>,
     pub(crate) standbys: Mutex<Standbys>,
+    /// Held while a batch is put into the mailbox: exclusively if it is conditional on its key, and otherwise shared (R26).
+    pub(crate) append_turns: tokio::sync::RwLock<()>,
+    /// Held by the one batch that has or awaits an exclusive turn, so that a shared one never waits behind a queue of them.
+    pub(crate) exclusive_turns: tokio::sync::Mutex<()>,
     /// Whether a consumer has read from this replica as a follower since the replica loop last checked.
     has_follower_reads: AtomicBool,
     /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
@@ -289,6 +293,8 @@ impl HostedReplicas {
             history: RwLock::default(),
             remote_progress: Mutex::default(),
             standbys: Mutex::default(),
+            append_turns: tokio::sync::RwLock::default(),
+            exclusive_turns: tokio::sync::Mutex::default(),
             has_follower_reads: AtomicBool::new(false),
             damage_reported: AtomicBool::new(false),
             is_repairing: AtomicBool::new(false),

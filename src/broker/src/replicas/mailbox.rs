@@ -6,12 +6,12 @@ use std::sync::Arc;
 use quorate_log::FlushDone;
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
-use quorate_record::{MirrorRange, ProducerState};
+use quorate_record::{MirrorRange, ProducerState, ProducerTag, RequestKey};
 use quorate_replication::{
-    DiskJobDone, Event, LeaderLink, LeaderMessage, ProduceError, Produced, ProposalId,
+    DiskJobDone, Event, KeyScan, LeaderLink, LeaderMessage, ProduceError, Produced, ProposalId,
     ProposalResult, StreamId, ToFollower, ToLeader,
 };
-use quorate_types::{BrokerEpoch, Lanes, LeaderEpoch, LoopCount, NodeId, TopicPartition};
+use quorate_types::{BrokerEpoch, Lanes, LeaderEpoch, LoopCount, NodeId, Offset, TopicPartition};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Disk;
@@ -39,12 +39,20 @@ pub(crate) struct EndedProposals {
     pub(crate) is_isr_batch: bool,
 }
 
-/// A query about transactions or producers, with the channel for its response.
+/// A query about replicas, with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum Inspection {
     OpenTransactions(oneshot::Sender<Option<Vec<PartitionTransaction>>>),
     /// The answer is `None` unless this node leads the partition.
     Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
+    /// The tag with which an idempotency key was written to any of these partitions.
+    RequestKey(
+        Arc<[TopicPartition]>,
+        RequestKey,
+        oneshot::Sender<Option<ProducerTag>>,
+    ),
+    /// The log end once all earlier mail has been handled.
+    LogEnd(TopicPartition, oneshot::Sender<Option<Offset>>),
 }
 
 /// A request to append a range to a mirror.
@@ -64,6 +72,8 @@ pub(crate) enum Mail {
     Registered(BrokerEpoch),
     Produce {
         call: ProduceCall,
+        /// It is boxed, because it would otherwise make all mail larger.
+        key_scan: Option<Box<KeyScan>>,
         deadline: std::time::Duration,
         reply_tx: oneshot::Sender<Result<Produced, ProduceError>>,
         /// Held until the response, which bounds the bytes of pending produce requests.

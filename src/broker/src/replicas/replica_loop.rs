@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use metrics::counter;
 use quorate_replication::{
-    CopyRange, Event, HostOptions, Input, LeaderMessage, Produce, ProduceError, RecoveredLog,
-    ReplicaHost, RequestId, Shell, ToFollower,
+    CopyRange, Event, HostOptions, Input, KeyScan, LeaderMessage, Produce, ProduceError,
+    RecoveredLog, ReplicaHost, RequestId, Shell, ToFollower,
 };
 use quorate_types::{Lanes, TopicPartition};
 use tokio::runtime::Handle;
@@ -131,6 +131,7 @@ impl ReplicaLoop {
             Mail::Registered(epoch) => self.handle(Input::Registered(epoch)),
             Mail::Produce {
                 call,
+                key_scan,
                 deadline,
                 reply_tx,
                 permit,
@@ -146,7 +147,7 @@ impl ReplicaLoop {
                     started: now,
                     _permit: permit,
                 };
-                self.on_produce(call, deadline, unanswered);
+                self.on_produce(call, key_scan.map(|scan| *scan), deadline, unanswered);
             }
             Mail::Copy(call) => self.on_copy(*call),
             Mail::FollowerStreamOpened { stream, outgoing } => {
@@ -214,7 +215,13 @@ impl ReplicaLoop {
         }
     }
 
-    fn on_produce(&mut self, call: ProduceCall, deadline: Duration, unanswered: UnansweredProduce) {
+    fn on_produce(
+        &mut self,
+        call: ProduceCall,
+        key_scan: Option<KeyScan>,
+        deadline: Duration,
+        unanswered: UnansweredProduce,
+    ) {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         self.shell.unanswered.insert(id, unanswered);
@@ -227,6 +234,7 @@ impl ReplicaLoop {
             current_epoch: call.current_epoch,
             first_sequence: call.first_sequence,
             expected_end: call.expected_end,
+            key_scan,
             size_limit: call.size_limit,
         };
         self.handle(Input::Event(call.partition, Event::Produce(produce)));
@@ -285,6 +293,16 @@ impl ReplicaLoop {
                 let replica = self.host.replica(&partition);
                 let producers = replica.map(|replica| replica.log().producers().iter().collect());
                 let _gone = reply_tx.send(producers);
+            }
+            Inspection::RequestKey(partitions, key, reply_tx) => {
+                let mut replicas = partitions.iter().filter_map(|id| self.host.replica(id));
+                let tag =
+                    replicas.find_map(|replica| replica.log().producers().request_keys().find(key));
+                let _gone = reply_tx.send(tag);
+            }
+            Inspection::LogEnd(partition, reply_tx) => {
+                let replica = self.host.replica(&partition);
+                let _gone = reply_tx.send(replica.map(|replica| replica.log().log_end()));
             }
         }
     }

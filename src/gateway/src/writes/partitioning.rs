@@ -97,6 +97,31 @@ pub fn undetermined_partition() -> RequestError {
     )
 }
 
+/// Gives each record one of `count` partitions. See [`Writes::split`]. `any_partition` is the last resort.
+pub(super) fn assign_partitions(
+    records: &mut [InputRecord],
+    count: u32,
+    spread: Spread,
+    any_partition: impl FnOnce() -> PartitionId,
+) -> Result<(), RequestError> {
+    for record in &mut *records {
+        let by_key = || Some(partition_for_key(record.key.as_deref()?, count));
+        record.partition = record.partition.or_else(by_key);
+    }
+
+    let mut chosen = records.iter().filter_map(|record| record.partition);
+    let first = chosen.next().or((count == 1).then_some(PartitionId::ZERO));
+    let for_others = match first {
+        Some(first) if chosen.all(|partition| partition == first) => first,
+        _ if spread == Spread::OnePartition => return Err(undetermined_partition()),
+        _ => any_partition(),
+    };
+    for record in records {
+        record.partition.get_or_insert(for_others);
+    }
+    Ok(())
+}
+
 impl<'a> Writes<'a> {
     /// Chooses the partition for records that have neither a partition nor a key. It changes with each call.
     pub fn next_partition(self, topic: &Topic) -> PartitionId {
@@ -122,11 +147,14 @@ impl<'a> Writes<'a> {
         producer: Option<ProducerTag>,
     ) -> Result<Batch, RequestError> {
         let mut builder = BatchBuilder::new(Compression::None);
+        let mut now = None;
         if let Some(tag) = producer {
             builder = builder.producer(tag);
+            if tag.id.is_request_key() {
+                builder = builder.base_timestamp(*now.insert(self.record_time().await?));
+            }
         }
 
-        let mut now = None;
         for record in records {
             let timestamp = match record.timestamp.or(now) {
                 Some(timestamp) => timestamp,
@@ -150,25 +178,23 @@ impl<'a> Writes<'a> {
         mut records: Vec<InputRecord>,
         spread: Spread,
     ) -> Result<(Vec<(TopicPartition, Batch)>, Placement), RequestError> {
-        for record in &mut records {
-            let by_key = || Some(partition_for_key(record.key.as_deref()?, topic.partitions));
-            record.partition = record.partition.or_else(by_key);
-        }
-        let mut chosen = records.iter().filter_map(|record| record.partition);
-        let first = chosen
-            .next()
-            .or((topic.partitions == 1).then_some(PartitionId::ZERO));
-        let for_others = match first {
-            Some(first) if chosen.all(|partition| partition == first) => first,
-            _ if spread == Spread::OnePartition => return Err(undetermined_partition()),
-            _ => self.next_partition(topic),
-        };
+        let next_partition = || self.next_partition(topic);
+        assign_partitions(&mut records, topic.partitions, spread, next_partition)?;
+        self.encode(topic, records, None).await
+    }
 
+    /// Builds one batch for each partition from records that have their partitions.
+    pub(super) async fn encode(
+        self,
+        topic: &Topic,
+        records: Vec<InputRecord>,
+        producer: Option<ProducerTag>,
+    ) -> Result<(Vec<(TopicPartition, Batch)>, Placement), RequestError> {
         let mut placement = Placement::default();
         let mut indexes = BTreeMap::new();
         let mut lists: Vec<Vec<InputRecord>> = Vec::new();
         for record in records {
-            let partition = record.partition.unwrap_or(for_others);
+            let partition = record.partition.unwrap_or(PartitionId::ZERO);
             let index = *indexes.entry(partition).or_insert_with(|| {
                 placement.partitions.push(partition);
                 lists.push(Vec::new());
@@ -187,7 +213,7 @@ impl<'a> Writes<'a> {
                 self.find_partition(topic, id).await?;
             }
 
-            let batch = self.build_batch(records.into_iter(), None).await?;
+            let batch = self.build_batch(records.into_iter(), producer).await?;
             let limit = topic.settings.max_message_bytes as usize;
             if placement.partitions.len() > 1
                 && batch.size() > limit

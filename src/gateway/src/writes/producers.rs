@@ -84,11 +84,12 @@ impl Caller {
 /// # Errors
 /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.
 pub(super) fn check_producer(caller: &Caller, tag: &ProducerTag) -> Result<(), RequestError> {
-    // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate.
+    // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate. An idempotency
+    // key always has an owner, whose share of the keys it uses (R25).
     if tag
         .id
         .owner()
-        .is_some_and(|owner| owner != ProducerOwner::NOBODY)
+        .is_some_and(|owner| owner != ProducerOwner::NOBODY || tag.id.is_request_key())
     {
         check_owner(caller, tag.id).inspect_err(|error| caller.note_refusal(error))?;
     }
@@ -119,7 +120,7 @@ async fn authorize_producer(caller: &Caller) -> Result<(), RequestError> {
     caller.confirm_refusal(check).await
 }
 
-fn producer_owner(caller: &Caller) -> Option<ProducerOwner> {
+pub(super) fn producer_owner(caller: &Caller) -> Option<ProducerOwner> {
     if let Some(owner) = caller.producer_owner.get() {
         return Some(*owner);
     }

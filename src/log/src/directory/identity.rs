@@ -16,7 +16,7 @@ pub(crate) const META: &str = "meta.properties";
 pub(crate) const STARTS: &str = "start-count";
 pub(crate) const CLEAN: &str = "clean-shutdown";
 /// The version of the data directory's format. It covers the logs and the files of the metadata quorum.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 const CRC_KEY: &str = "crc=";
 
 /// The content of `meta.properties`.

@@ -215,6 +215,11 @@ impl<D: Dir> PartitionLog<D> {
         self.producers.age()
     }
 
+    /// See [`ProducerStates::expire_request_keys`].
+    pub fn expire_request_keys(&mut self, now: Timestamp) {
+        self.producers.expire_request_keys(now);
+    }
+
     /// The number of times that the log has been truncated or restarted at another offset since it was opened.
     pub fn generation(&self) -> u64 {
         self.generation

@@ -84,6 +84,7 @@ impl PendingImage<'_> {
             id: create.topic_id,
             name: create.name.clone(),
             partitions: create.partitions,
+            growths: Vec::new(),
             created_index: self.at.index,
             tenant: create.tenant.clone(),
             replica_count: u64::from(create.partitions) * u64::from(create.replication_factor),
@@ -231,7 +232,7 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
         }
 
-        topic.partitions = add.partitions;
+        topic.grow(add.partitions, self.time);
         topic.tenant = owner_after_use(&topic.tenant, &add.tenant);
         topic.replica_count += u64::from(count) * u64::from(factor);
         topic.change_count += 1;

@@ -28,7 +28,7 @@ use crate::image::producers::StoredProducerEpochs;
 use crate::image::store::ownership::StoreOwnership;
 use crate::image::store::remote_log::RemoteLog;
 use crate::image::store::state::{DeletedTopic, StoreAccess, StoreState, TopicRemains};
-use crate::image::topic::Topic;
+use crate::image::topic::{Topic, TopicGrowth};
 use crate::image::transactions::StoredTransactions;
 use crate::limits::group_accounts::GroupAccounts;
 use crate::limits::ledger::is_privileged;
@@ -110,6 +110,8 @@ struct StoredTopic {
     id: TopicId,
     name: TopicName,
     partitions: u32,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    growths: Vec<TopicGrowth>,
     created_index: RaftIndex,
     #[serde(default, skip_serializing_if = "is_privileged")]
     tenant: Tenant,
@@ -124,6 +126,7 @@ impl StoredTopic {
             id: topic.id,
             name: topic.name.clone(),
             partitions: topic.partitions,
+            growths: topic.growths.clone(),
             created_index: topic.created_index,
             tenant: topic.tenant.clone(),
             replica_count: topic.replica_count,
@@ -137,6 +140,7 @@ impl StoredTopic {
             id: self.id,
             name: self.name,
             partitions: self.partitions,
+            growths: self.growths,
             created_index: self.created_index,
             tenant: self.tenant,
             replica_count: self.replica_count,

@@ -5,7 +5,21 @@ use std::sync::Arc;
 
 use quorate_auth::Tenant;
 use quorate_config::{REMOTE_STORAGE, TopicSettings};
-use quorate_types::{PartitionId, RaftIndex, TopicId, TopicName, TopicPartition};
+use quorate_types::{PartitionId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition};
+use serde::{Deserialize, Serialize};
+
+/// The number of additions of partitions that a topic remembers.
+const MAX_GROWTHS: usize = 4;
+
+/// An addition of partitions to a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TopicGrowth {
+    /// The number of partitions before it.
+    pub from: u32,
+    /// When it was requested.
+    pub time: Timestamp,
+}
 
 /// A topic with its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +30,8 @@ pub struct Topic {
     pub name: TopicName,
     /// The number of partitions.
     pub partitions: u32,
+    /// The last four additions of partitions, oldest first. A repeated write needs them to find its first attempt (R25).
+    pub growths: Vec<TopicGrowth>,
     /// The log index of the entry that created the topic.
     pub created_index: RaftIndex,
     /// The principal whose share of the cluster's limits is charged for the topic (SEC-36).
@@ -32,6 +48,15 @@ pub struct Topic {
 }
 
 impl Topic {
+    /// Raises the number of partitions.
+    pub(crate) fn grow(&mut self, partitions: u32, time: Timestamp) {
+        if self.growths.len() >= MAX_GROWTHS {
+            self.growths.remove(0);
+        }
+        let from = std::mem::replace(&mut self.partitions, partitions);
+        self.growths.push(TopicGrowth { from, time });
+    }
+
     /// The IDs of the topic's partitions, in order.
     pub fn partition_ids(&self) -> impl Iterator<Item = TopicPartition> + use<> {
         let id = self.id;

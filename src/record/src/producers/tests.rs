@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{BatchBuilder, Compression, Marker};
-use quorate_types::{LeaderEpoch, Timestamp};
+use quorate_types::LeaderEpoch;
 
 fn tag(epoch: u16, sequence: u32) -> ProducerTag {
     tag_of(7, epoch, sequence)
@@ -41,7 +41,7 @@ fn numbers_that_no_batch_can_have_are_rejected() {
     append(&mut states, tag(0, 0), 1, 5);
     let good = states.encode();
     assert_eq!(ProducerStates::decode(&good), Some(states));
-    let offset = good.len() - 16;
+    let offset = good.len() - 20;
     let sequence = offset - 8;
     for (at, bytes) in [
         (offset, &u64::MAX.to_be_bytes()[..]),

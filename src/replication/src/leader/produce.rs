@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, DiskFull, LogError, PartitionLog};
-use quorate_record::{BatchHeader, SequenceCheck, SequenceError};
+use quorate_record::{BatchHeader, RequestKeyError, SequenceCheck, SequenceError};
 use quorate_types::{Acks, Bug, Offset, Timestamp, TimestampType, TransactionKey, is_injected};
 
 use crate::events::{
     Action, Context, FirstSequence, Produce, ProduceError, Produced, RequestId, Timing,
 };
-use crate::leader::{DelayedProduce, ReplicaLeader};
+use crate::leader::key_scan::check_key_scan;
+use crate::leader::{Conflict, DelayedProduce, ReplicaLeader};
 
 /// The result of a produce request.
 pub(crate) enum AppendOutcome {
@@ -46,9 +47,10 @@ pub fn check_timestamp(
     })
 }
 
-/// Checks a batch's sequence number against the log's producer state (R11). `sequence_origin` is the producer ID and
-/// epoch with which a transactional producer's sequence numbers began.
+/// Checks a batch's sequence number or idempotency key against the log's producer state (R11, R25). `sequence_origin` is
+/// the producer ID and epoch with which a transactional producer's sequence numbers began.
 fn check_sequence<D: Dir>(
+    cx: &Context<'_>,
     log: &PartitionLog<D>,
     header: &BatchHeader,
     sequence_origin: Option<TransactionKey>,
@@ -57,6 +59,19 @@ fn check_sequence<D: Dir>(
     let Some(tag) = &header.producer else {
         return Ok(SequenceCheck::Append);
     };
+
+    if tag.id.is_request_key() {
+        let keys = log.producers().request_keys();
+        return Ok(
+            match keys.check(tag, header.base_timestamp, cx.cluster_time.agreed())? {
+                Some(original) => SequenceCheck::Duplicate {
+                    base: original.start,
+                    end: original.end,
+                },
+                None => SequenceCheck::Append,
+            },
+        );
+    }
 
     let origin = sequence_origin.unwrap_or(tag.key());
     match log.producers().check(tag, header.offset_count(), origin) {
@@ -93,34 +108,30 @@ impl ReplicaLeader {
             return AppendOutcome::Failed(error.to_string());
         }
 
-        let unmet_end = produce
-            .expected_end
-            .filter(|end| *end != log.log_end() && !is_injected(Bug::AnyEndOffset));
-        match self.check(cx, log, timing, &produce) {
-            Err(error) => AppendOutcome::Refused(error),
-            Ok(sequence)
-                if unmet_end.is_some()
-                    && (sequence == SequenceCheck::Append
-                        || is_injected(Bug::EndOffsetBeforeDuplicate)) =>
+        let sequence = match self.check(cx, log, timing, &produce) {
+            Ok(sequence) => sequence,
+            // A batch that is refused for its condition needs no room for its key. Nodes look for a key in this way (R25).
+            Err(ProduceError::RequestKey(RequestKeyError::TooMany))
+                if matches!(self.find_conflict(log, &produce), Ok(Some(_))) =>
             {
-                // A failover may still remove the records that are in the way, so wait until they are committed (R22).
-                let end = log.log_end();
-                let request = DelayedProduce {
-                    base: end,
-                    deadline: produce.deadline,
-                    append_time: None,
-                    refused_end: unmet_end,
-                };
-                let committed_end = if is_injected(Bug::RefuseUncommittedEnd) {
-                    Offset::ZERO
-                } else {
-                    end
-                };
-                self.acknowledge_or_delay(log, produce.id, Acks::All, committed_end, request, out);
-                AppendOutcome::Accepted
+                SequenceCheck::Append
             }
-            Ok(SequenceCheck::Append) => self.append(cx, log, produce, out),
-            Ok(SequenceCheck::Duplicate { base, end }) => {
+            Err(error) => return AppendOutcome::Refused(error),
+        };
+        if sequence == SequenceCheck::Append || is_injected(Bug::EndOffsetBeforeDuplicate) {
+            match self.find_conflict(log, &produce) {
+                Ok(None) => {}
+                Ok(Some(conflict)) => {
+                    self.refuse_when_committed(log, &produce, conflict, out);
+                    return AppendOutcome::Accepted;
+                }
+                Err(error) => return AppendOutcome::Refused(error),
+            }
+        }
+
+        match sequence {
+            SequenceCheck::Append => self.append(cx, log, produce, out),
+            SequenceCheck::Duplicate { base, end } => {
                 // A duplicate waits just like its original, which may not be committed yet (R11).
                 let acks = match produce.acks {
                     Acks::All if is_injected(Bug::DuplicateEarly) => Acks::Leader,
@@ -130,12 +141,57 @@ impl ReplicaLeader {
                     base,
                     deadline: produce.deadline,
                     append_time: None,
-                    refused_end: None,
+                    conflict: None,
                 };
                 self.acknowledge_or_delay(log, produce.id, acks, end, request, out);
                 AppendOutcome::Accepted
             }
         }
+    }
+
+    /// Checks the conditions of a request (R22, R26).
+    fn find_conflict<D: Dir>(
+        &self,
+        log: &PartitionLog<D>,
+        produce: &Produce,
+    ) -> Result<Option<Conflict>, ProduceError> {
+        if let Some(end) = produce.expected_end
+            && end != log.log_end()
+            && !is_injected(Bug::AnyEndOffset)
+        {
+            return Ok(Some(Conflict::End(end)));
+        }
+        match &produce.key_scan {
+            Some(scan) => Ok(check_key_scan(scan, self.epoch, log)?.map(Conflict::Key)),
+            None => Ok(None),
+        }
+    }
+
+    /// Refuses a conditional request once the records that are in its way are committed, because a failover may still
+    /// remove them until then (R22).
+    fn refuse_when_committed<D: Dir>(
+        &mut self,
+        log: &PartitionLog<D>,
+        produce: &Produce,
+        conflict: Conflict,
+        out: &mut Vec<Action<D>>,
+    ) {
+        let end = match conflict {
+            Conflict::End(_) => log.log_end(),
+            Conflict::Key(offset) => offset.plus(1),
+        };
+        let request = DelayedProduce {
+            base: end,
+            deadline: produce.deadline,
+            append_time: None,
+            conflict: Some(conflict),
+        };
+        let committed_end = if is_injected(Bug::RefuseUncommittedEnd) {
+            Offset::ZERO
+        } else {
+            end
+        };
+        self.acknowledge_or_delay(log, produce.id, Acks::All, committed_end, request, out);
     }
 
     /// Appends a batch that has passed [`Self::check`], with its offset and this leader's epoch.
@@ -186,7 +242,7 @@ impl ReplicaLeader {
             base: batch.base_offset(),
             deadline: produce.deadline,
             append_time,
-            refused_end: None,
+            conflict: None,
         };
         self.acknowledge_or_delay(
             log,
@@ -243,7 +299,7 @@ impl ReplicaLeader {
         }
 
         // A batch that the log already has is acknowledged even if the topic has been closed since (LK-7).
-        let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence);
+        let sequence = check_sequence(cx, log, header, sequence_origin, produce.first_sequence);
         if !matches!(
             sequence,
             Ok(SequenceCheck::Duplicate { .. }) | Err(ProduceError::DuplicateSequence { .. })
@@ -311,9 +367,13 @@ impl ReplicaLeader {
         end: Offset,
         request: &DelayedProduce,
     ) -> Result<Produced, ProduceError> {
-        if let Some(expected) = request.refused_end {
-            let end = request.base;
-            return Err(ProduceError::UnexpectedEnd { expected, end });
+        match request.conflict {
+            None => {}
+            Some(Conflict::End(expected)) => {
+                let end = request.base;
+                return Err(ProduceError::UnexpectedEnd { expected, end });
+            }
+            Some(Conflict::Key(offset)) => return Err(ProduceError::KeyChanged { offset }),
         }
 
         let (replicas, fsynced) = self.count_replicas_with(log, end);
@@ -385,7 +445,7 @@ impl ReplicaLeader {
     pub(crate) fn abandon<D: Dir>(&mut self, out: &mut Vec<Action<D>>) {
         self.delayed_produces.append(&mut self.unflushed_produces);
         for ((_, id), request) in std::mem::take(&mut self.delayed_produces) {
-            let result = if request.refused_end.is_some() {
+            let result = if request.conflict.is_some() {
                 Err(ProduceError::NotLeader)
             } else if is_injected(Bug::SuccessAfterLoss) {
                 Ok(Produced {

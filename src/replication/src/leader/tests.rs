@@ -4,5 +4,6 @@ mod catch_up;
 mod idempotence;
 mod isolation;
 mod joining;
+mod keys;
 mod mirror;
 mod produce;

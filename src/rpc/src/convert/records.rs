@@ -83,6 +83,7 @@ pub(crate) fn produce_request(
         timeout_ms: milliseconds(call.timeout).max(1),
         current_leader_epoch: call.current_epoch.map(LeaderEpoch::to_signed),
         expected_end_offset: call.expected_end.map(Offset::to_signed),
+        key_unchanged_since: call.key_unchanged_since.map(Offset::to_signed),
         ..v1::ProduceRequest::default()
     }
 }

@@ -115,22 +115,26 @@ pub(crate) async fn parse(
     let current_epoch = current_epoch.transpose().map_err(invalid_request)?;
     let expected_end = request.expected_end_offset.map(Offset::from_signed);
     let expected_end = expected_end.transpose().map_err(invalid_request)?;
+    let key_unchanged_since = request.key_unchanged_since.map(Offset::from_signed);
+    let key_unchanged_since = key_unchanged_since.transpose().map_err(invalid_request)?;
     let timeout = caller.gateway().request_timeout(request.timeout_ms);
 
     let (batches, layout) = encode(&mut request, &topic, caller).await?;
     let mut calls = Vec::with_capacity(batches.len());
     for (partition, batch) in batches {
-        if expected_end.is_some() && (acks != Acks::All || batch.header().is_transactional) {
+        let call = ProduceCall {
+            acks,
+            current_epoch,
+            expected_end,
+            key_unchanged_since,
+            ..ProduceCall::new(partition, batch, timeout)
+        };
+        if call.is_conditional() && (acks != Acks::All || call.batch.header().is_transactional) {
             return Err(invalid_request(
                 "a conditional write requires ACKS_ALL, and cannot be part of a transaction",
             ));
         }
-        calls.push(ProduceCall {
-            acks,
-            current_epoch,
-            expected_end,
-            ..ProduceCall::new(partition, batch, timeout)
-        });
+        calls.push(call);
     }
     Ok(ParsedProduce {
         topic,
@@ -146,7 +150,7 @@ async fn encode(
     caller: &Caller,
 ) -> Result<(Vec<(TopicPartition, Batch)>, ResponseLayout), ErrorInfo> {
     let writes = caller.writes();
-    let spread = match request.expected_end_offset {
+    let spread = match request.expected_end_offset.or(request.key_unchanged_since) {
         Some(_) => Spread::OnePartition,
         None => Spread::Any,
     };

@@ -166,7 +166,7 @@ impl GrpcServices {
                          node acts as their producer",
                     ));
                 }
-                if call.expected_end.is_some() {
+                if call.is_conditional() {
                     return Err(invalid_request(
                         "a conditional write cannot be part of a transaction",
                     ));
