@@ -16,8 +16,10 @@ pub struct Counts {
     pub conditional_appends: u64,
     /// Acknowledgments of conditional batches that had been acknowledged before.
     pub conditional_retries: u64,
-    /// Requests that were refused because the log did not end where they expected.
+    /// Requests that were refused for their condition.
     pub conditional_refusals: u64,
+    /// The refusals among them that were for a record with the same key.
+    pub key_conflicts: u64,
     /// Reads of records from followers (OPS-44).
     pub follower_reads: u64,
     /// Changes of a partition's leader epoch.
@@ -228,6 +230,7 @@ impl Counts {
         self.conditional_appends += other.conditional_appends;
         self.conditional_retries += other.conditional_retries;
         self.conditional_refusals += other.conditional_refusals;
+        self.key_conflicts += other.key_conflicts;
         self.follower_reads += other.follower_reads;
         self.elections += other.elections;
         self.unclean_elections += other.unclean_elections;

@@ -457,6 +457,7 @@ impl std::fmt::Display for Totals {
             conditional_appends,
             conditional_retries,
             conditional_refusals,
+            key_conflicts,
             follower_reads,
             elections,
             unclean_elections,
@@ -497,7 +498,7 @@ impl std::fmt::Display for Totals {
              assigned to members ({:.2} with the consumer protocol, {:.2} to classic members of mixed groups), \
              {:.3} conversions ({:.3} between two rounds), {:.3} returns of static members, {:.2} fault-free restarts, \
              {:.3} final answers, {:.3} vanished brokers, {:.2} transactions, {:.2} moves, \
-             {:.2} recoveries, {:.1} conditional appends ({:.2} retries), {:.1} refused",
+             {:.2} recoveries, {:.1} conditional appends ({:.2} retries), {:.1} refused ({:.1} for their keys)",
             self.seeds,
             average(steps_with_faults),
             average(steps),
@@ -531,7 +532,8 @@ impl std::fmt::Display for Totals {
             average(recoveries),
             average(conditional_appends),
             average(conditional_retries),
-            average(conditional_refusals)
+            average(conditional_refusals),
+            average(key_conflicts)
         )?;
 
         if queue.deliveries > 0 {

@@ -47,6 +47,7 @@ fn seeds_with_conditional_appends_hold() {
     assert!(counts.conditional_appends > totals.seeds);
     assert!(counts.conditional_refusals > totals.seeds);
     assert!(counts.conditional_retries > 0);
+    assert!(counts.key_conflicts > 0);
 }
 
 #[test]

@@ -119,6 +119,8 @@ mutants! {
         a_conditional_batch_that_is_appended_at_any_offset: AnyEndOffset,
         a_refusal_that_names_an_uncommitted_end: RefuseUncommittedEnd,
         a_condition_that_is_checked_before_duplicates: EndOffsetBeforeDuplicate,
+        an_idempotency_key_that_is_forgotten_early: ForgetRequestKeys,
+        a_search_for_a_key_that_has_not_reached_the_log_end: TrustStaleKeyScan,
     }
     seeds_with_remote_logs().take(MAX_REMOTE_SEEDS) => {
         a_remote_plan_above_the_high_watermark: PlanUncommitted,

@@ -1,6 +1,7 @@
 //! I57: a conditional batch is only ever in a log at the offset that it expects. The end that a refusal names differs from
 //! the expected one and is committed. A refused request appends nothing, and the retry of an idempotent batch that is in the
-//! log is not refused.
+//! log is not refused. A batch that is conditional on its key never follows a record with that key at or after the offset
+//! that it names, and is refused only for such a record.
 //!
 //! The last batch below a refusal's end counts as acknowledged from then on, so I3 and I8 check that no clean failover removes
 //! it. R18 covers former leaders that refuse a batch which their successor has acknowledged.
@@ -20,7 +21,10 @@ pub(crate) const NAME: &str = "I57 conditional appends";
 struct ConditionalBatch {
     /// The batch as its producer built it.
     sent: ObservedBatch,
+    /// The offset that its condition names.
     expected_end: u64,
+    /// Its key, if the condition is on that.
+    key: Option<u8>,
     /// Requests that have reached a replica and were not refused for their condition.
     possible_appends: u32,
     is_acknowledged: bool,
@@ -33,6 +37,15 @@ impl ConditionalBatch {
             && self.sent.producer == batch.producer
             && self.sent.end - self.sent.base == batch.end - batch.base
     }
+
+    /// Whether the condition holds for an append at `base`.
+    fn allows(&self, replica: &ObservedReplica, base: u64) -> bool {
+        if self.key.is_none() {
+            return base == self.expected_end;
+        }
+        let mut records = replica.batches.iter().flat_map(|batch| &batch.keys);
+        !records.any(|(offset, key)| (self.expected_end..base).contains(offset) && *key == self.key)
+    }
 }
 
 /// The conditional batches of one partition, by batch ID.
@@ -43,10 +56,11 @@ pub(crate) struct ConditionalAppends {
 
 impl ConditionalAppends {
     /// Registers a new batch. Its records must differ from those of every other batch.
-    pub(crate) fn add(&mut self, batch_id: u64, batch: &Batch, expected_end: u64) {
+    pub(crate) fn add(&mut self, batch_id: u64, batch: &Batch, expected_end: u64, key: Option<u8>) {
         let batch = ConditionalBatch {
             sent: ObservedBatch::of(batch),
             expected_end,
+            key,
             possible_appends: 0,
             is_acknowledged: false,
         };
@@ -88,10 +102,10 @@ impl ConditionalAppends {
         for (batch_id, batch) in &self.batches {
             let new_batches = replica.new_batches().iter();
             for stored in new_batches.filter(|stored| batch.matches(stored)) {
-                if stored.base != batch.expected_end {
+                if !batch.allows(replica, stored.base) {
                     return Err(format!(
-                        "has batch {batch_id} at {}, but it expected {}",
-                        stored.base, batch.expected_end
+                        "has batch {batch_id} at {}, but it expected {} for the key {:?}",
+                        stored.base, batch.expected_end, batch.key
                     ));
                 }
                 if batch.possible_appends == 0 {
@@ -125,7 +139,19 @@ impl ConditionalAppends {
             ));
         }
 
-        let stored = replica.batch_at(batch.expected_end);
+        let mut stored = replica.batch_at(batch.expected_end);
+        if batch.key.is_some() {
+            // The record before the end is the one in the way.
+            stored = replica.batches.iter().rfind(|stored| stored.base < end);
+            let mut records = stored.iter().flat_map(|stored| &stored.keys);
+            if end < batch.expected_end
+                || records.any(|(offset, key)| offset + 1 == end && *key != batch.key)
+            {
+                return Err(format!(
+                    "refuses batch {batch_id} for the record before {end}"
+                ));
+            }
+        }
         let Some(stored) = stored.filter(|stored| batch.matches(stored)) else {
             return Ok(());
         };

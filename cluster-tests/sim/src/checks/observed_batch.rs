@@ -20,6 +20,8 @@ pub struct ObservedBatch {
     pub payload: u32,
     /// The producer's ID, its epoch and the base sequence.
     pub producer: Option<(u64, u16, u32)>,
+    /// The offset of each record, and its key if that has one byte. The keys of transaction markers are longer.
+    pub keys: Vec<(u64, Option<u8>)>,
 }
 
 impl ObservedBatch {
@@ -35,6 +37,16 @@ impl ObservedBatch {
             _ => None,
         };
 
+        let mut keys = Vec::new();
+        let scan = batch.scan_all(|record| {
+            let key = match record.key {
+                Some(&[key]) => Some(key),
+                _ => None,
+            };
+            keys.push((record.offset.get(), key));
+        });
+        scan.expect("a log holds valid batches");
+
         Self {
             base: batch.base_offset().get(),
             end: batch.end_offset().get(),
@@ -42,6 +54,7 @@ impl ObservedBatch {
             hash: hash.finish(),
             payload: payload_of(batch),
             producer,
+            keys,
         }
     }
 }

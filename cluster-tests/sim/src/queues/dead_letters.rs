@@ -189,6 +189,7 @@ impl World {
                 current_epoch: None,
                 first_sequence: FirstSequence::Zero,
                 expected_end: None,
+                key_scan: None,
                 size_limit: SizeLimit::Replication,
             };
             world.deliver_event(leader, id, Event::Produce(produce));

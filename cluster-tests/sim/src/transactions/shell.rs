@@ -165,6 +165,7 @@ impl World {
                     current_epoch: None,
                     first_sequence: FirstSequence::Zero,
                     expected_end: None,
+                    key_scan: None,
                     size_limit: quorate_replication::SizeLimit::Topic,
                 };
                 self.deliver_event(node, to, Event::Produce(produce));

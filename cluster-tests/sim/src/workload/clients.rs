@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_record::Batch;
-use quorate_replication::RequestId;
+use quorate_replication::{KeyScanner, RequestId};
 use quorate_types::{Acks, LeaderEpoch, NodeId, Offset, TopicPartition};
 
 /// The seeds whose runs have conditional appends.
@@ -16,7 +16,10 @@ pub(crate) struct PendingBatch {
     pub(crate) batch_id: u64,
     pub(crate) batch: Batch,
     pub(crate) acks: Acks,
+    /// The offset that its condition names, which is on its key if the producer [checks keys](Producer::checks_keys).
     pub(crate) expected_end: Option<Offset>,
+    /// The latest search for its key.
+    pub(crate) scanner: Option<KeyScanner>,
     /// The number of requests that were sent for it.
     pub(crate) attempts: u32,
     pub(crate) is_done: bool,
@@ -39,6 +42,10 @@ pub(crate) struct Producer {
     pub(crate) is_idempotent: bool,
     /// Whether most of its batches name the end offset that they expect.
     pub(crate) is_conditional: bool,
+    /// Whether its conditions are on keys instead of the log end (R26).
+    pub(crate) checks_keys: bool,
+    /// Whether its batches have idempotency keys instead of sequence numbers, if it is idempotent (R25).
+    pub(crate) has_request_keys: bool,
     /// The end offset that the latest answer reported.
     pub(crate) known_end: u64,
     /// The longest pause between two batches, in microseconds.

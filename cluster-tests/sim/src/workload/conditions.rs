@@ -1,9 +1,10 @@
 //! Producers that name the end offset that they expect (I57). They expect the end that they last learned from an
-//! acknowledgment or a refusal, and sometimes a lower or a higher one.
+//! acknowledgment or a refusal, and sometimes a lower or a higher one. Some make their condition on a key instead, and some
+//! have idempotency keys, for which I7 checks that each is written once.
 //!
 //! Runs without conditional appends must draw no random numbers here, so that their seeds keep their behavior.
 
-use quorate_replication::{ProduceError, Produced, RequestId};
+use quorate_replication::{KeyScan, KeyScanner, ProduceError, Produced, RequestId};
 use quorate_types::{Acks, NodeId, Offset, TopicPartition};
 use rand::RngExt;
 
@@ -12,9 +13,37 @@ use crate::workload::clients::{ProduceRequest, ReportedEnd};
 use crate::world::World;
 
 impl World {
-    /// Decides whether a new producer sends conditional batches.
-    pub(super) fn draw_is_conditional(&mut self) -> bool {
-        self.clients.has_conditions && self.rng.random_bool(0.7)
+    /// Decides whether a new producer uses one of the features of these runs.
+    pub(super) fn draw_feature(&mut self, probability: f64) -> bool {
+        self.clients.has_conditions && self.rng.random_bool(probability)
+    }
+
+    /// Searches the log of a request's node for the key of its batch. `None` if the batch has no such condition.
+    ///
+    /// The search begins when the request is sent, and is usually continued when it arrives. Appends, truncations and
+    /// elections can therefore make it stale.
+    pub(super) fn scan_for_key(
+        &mut self,
+        request: &ProduceRequest,
+        continues: bool,
+    ) -> Option<KeyScan> {
+        let producer = &self.clients.producers[request.client];
+        let since = request.expected_end.filter(|_| producer.checks_keys)?;
+        let replica = self.replica(request.node, producer.partition);
+        let source = replica.map(|replica| (replica.read_view(), replica.log().reader()));
+
+        let mut batches = self.clients.producers[request.client].batches.iter_mut();
+        let pending = batches.find(|pending| pending.batch_id == request.batch_id)?;
+        let view = source.as_ref().map(|(view, _)| *view).unwrap_or_default();
+        let scanner = pending.scanner.get_or_insert_with(|| {
+            KeyScanner::new(&pending.batch, since, view.leader_epoch, view.generation)
+                .expect("all records have the same key")
+        });
+        // A search that fails stays behind, and the leader does not accept it.
+        if continues && let Some((_, reader)) = source {
+            let _failed = scanner.advance(&reader, view.log_end);
+        }
+        Some(scanner.result())
     }
 
     /// The condition of a producer's next batch. The last batches of a run have none, because they must be appended (I9).
@@ -70,8 +99,20 @@ impl World {
                     self.counts.conditional_retries += u64::from(request.follows_success);
                 }
             }
-            Err(error @ ProduceError::UnexpectedEnd { end, .. }) => {
-                let end = end.get();
+            Err(ProduceError::OffsetBeyondEnd { end, .. }) => {
+                request.reported_end = Some(ReportedEnd::Refused(end.get()));
+            }
+            // The producer cannot read, so it names a higher offset until it is told where the log ends.
+            Err(ProduceError::OffsetTooOld { since }) => {
+                request.reported_end = Some(ReportedEnd::Refused(since.get() + 1_000));
+            }
+            Err(
+                error @ (ProduceError::UnexpectedEnd { end, .. }
+                | ProduceError::KeyChanged { offset: end }),
+            ) => {
+                let is_key = matches!(error, ProduceError::KeyChanged { .. });
+                let end = end.get() + u64::from(is_key);
+                self.counts.key_conflicts += u64::from(is_key);
                 request.reported_end = Some(ReportedEnd::Refused(end));
                 self.counts.conditional_refusals += 1;
                 let refusal = ProduceRefusal { batch_id, end };

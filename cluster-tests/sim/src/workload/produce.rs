@@ -3,20 +3,20 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_record::{BatchBuilder, Compression, ProducerTag};
+use quorate_record::{BatchBuilder, Compression, ProducerTag, RequestKey};
 use quorate_replication::{Event, FirstSequence, Produce, ProduceError, Produced, RequestId};
 use quorate_types::{
-    Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicPartition,
+    Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, ProducerOwner, Sequence, TopicPartition,
 };
 use rand::RngExt;
 
 use crate::checks::observation::{AckedBatch, FinalAnswer, ProduceAck, StepEvent};
 use crate::checks::observed_batch::payload_of;
-use crate::environment::clock::{ms, us};
+use crate::environment::clock::{ms, true_time, us};
 use crate::events::SimEvent;
 use crate::queues::plan::draw_delay_header;
 use crate::trace::note;
-use crate::workload::clients::{Load, PendingBatch, ProduceRequest, Producer};
+use crate::workload::clients::{Load, PendingBatch, ProduceRequest, Producer, ReportedEnd};
 use crate::world::World;
 
 /// The maximum number of batches that a producer has in flight.
@@ -70,11 +70,15 @@ impl World {
 
         for kind in kinds {
             let client = self.clients.producers.len();
-            let is_conditional = self.draw_is_conditional();
+            let is_conditional = self.draw_feature(0.7);
+            let checks_keys = self.draw_feature(0.5);
+            let has_request_keys = self.draw_feature(0.5);
             self.clients.producers.push(Producer {
                 partition,
                 is_idempotent: kind.is_idempotent,
                 is_conditional,
+                checks_keys,
+                has_request_keys,
                 known_end: 0,
                 max_pause_us: kind.max_pause_us,
                 epoch: 0,
@@ -156,18 +160,28 @@ impl World {
         let acks = if producer.is_idempotent {
             let base_sequence = Sequence::new(producer.next_sequence);
             producer.next_sequence += record_count;
-            builder = builder.producer(ProducerTag {
-                id: ProducerId::new(client as u64),
-                epoch: ProducerEpoch::new(producer.epoch),
-                base_sequence,
-            });
+            builder = if producer.has_request_keys {
+                let key = RequestKey::new(ProducerOwner::NOBODY, "", &batch_id.to_string());
+                builder
+                    .producer(key.tag(&[]))
+                    .base_timestamp(true_time(self.now))
+            } else {
+                builder.producer(ProducerTag {
+                    id: ProducerId::new(client as u64),
+                    epoch: ProducerEpoch::new(producer.epoch),
+                    base_sequence,
+                })
+            };
             Acks::All
         } else {
             [Acks::All, Acks::All, Acks::Leader, Acks::None][self.rng.random_range(0..4)]
         };
 
         let partition = producer.partition;
+        let checks_keys = producer.checks_keys;
         let expected_end = self.draw_expected_end(client, acks);
+        let checked_key =
+            (checks_keys && expected_end.is_some()).then(|| self.rng.random_range(0..2_u8));
         let has_keys = self
             .partitions
             .get(&partition)
@@ -181,6 +195,7 @@ impl World {
             let has_key = has_keys && changes.is_none_or(|changes| changes.rng.random_bool(0.9));
             let has_queue_key = self.queue.is_some() && self.rng.random_bool(0.8);
             let key = (has_key || has_queue_key).then(|| [self.rng.random_range(0..KEY_COUNT)]);
+            let key = checked_key.map(|key| [key]).or(key);
             let delay = self
                 .queue
                 .as_ref()
@@ -197,7 +212,9 @@ impl World {
         if let Some(end) = expected_end
             && let Some(monitor) = self.partitions.get_mut(&partition)
         {
-            monitor.conditions.add(batch_id, &batch, end.get());
+            monitor
+                .conditions
+                .add(batch_id, &batch, end.get(), checked_key);
             note!(self, Some(partition), "batch {batch_id} expects {end}");
         }
 
@@ -207,6 +224,7 @@ impl World {
             batch,
             acks,
             expected_end,
+            scanner: None,
             attempts: 0,
             is_done: false,
             request: None,
@@ -251,6 +269,7 @@ impl World {
         let id = RequestId(self.clients.next_request);
         pending.request = Some(id);
         pending.attempts += 1;
+        pending.scanner = None;
 
         let request = ProduceRequest {
             client,
@@ -266,6 +285,7 @@ impl World {
             is_answered: false,
         };
         self.clients.requests.insert(id, request);
+        self.scan_for_key(&request, true);
         note!(
             self,
             Some(partition),
@@ -313,6 +333,8 @@ impl World {
             return;
         }
 
+        let continues_scan = self.is_converging || self.draw_feature(0.7);
+        let key_scan = self.scan_for_key(&request, continues_scan);
         let produce = Produce {
             id,
             batch: self.recompress(node, partition, batch),
@@ -320,7 +342,8 @@ impl World {
             deadline: self.clock_of(node) + REPLICATION_TIMEOUT,
             current_epoch: request.epoch,
             first_sequence,
-            expected_end: request.expected_end,
+            expected_end: request.expected_end.filter(|_| key_scan.is_none()),
+            key_scan,
             size_limit: quorate_replication::SizeLimit::Topic,
         };
         self.deliver_condition(partition, id);
@@ -436,7 +459,7 @@ impl World {
             "node {node} refuses {client}/{batch_id}: {error}"
         );
 
-        if matches!(error, ProduceError::UnexpectedEnd { .. }) {
+        if matches!(request.reported_end, Some(ReportedEnd::Refused(_))) {
             return;
         }
 
