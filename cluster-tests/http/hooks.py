@@ -81,6 +81,8 @@ def before_call(context, case, kwargs):
             case.headers.pop(name, None)
     if choices.random() < 0.5:
         case.headers.pop("If-Match", None)
+    if choices.random() < 0.5:
+        query.pop("if_key_unchanged_since", None)
     cursor = cursors.get(case.path_parameters.get("topic"))
     if "cursor" in query and cursor and choices.random() < 0.8:
         query["cursor"] = choices.choice([cursor, damaged(cursor, choices)])

@@ -113,6 +113,8 @@ impl HttpProbes {
 
         self.add_valid(WRITE, "valid", raw(""), 1);
         self.add(WRITE, "longest key", raw(&format!("key={long}")));
+        self.add(WRITE, "longest Idempotency-Key", raw("").header("idempotency-key", long.as_str()));
+        self.add(WRITE, "condition on a key", raw("key=absent&if_key_unchanged_since=0"));
         self.add(WRITE, "longest If-Match", raw("").header("if-match", long.as_str()));
         self.add(WRITE, "most header parameters", raw(&"header=:&".repeat(HEAD_BYTES / 9))).items = HEAD_BYTES / 9;
 

@@ -45,6 +45,8 @@ fn rows(actor: &Actor) -> Vec<(&'static str, HttpRequest, bool)> {
         (WRITE, write("text/plain", "value").if_match(1), may(Write)),
         (WRITE, write("application/json", r#"[{"value": ""}]"#), may(Write)),
         (WRITE, write(NDJSON, r#"{"value": ""}"#), may(Write)),
+        (WRITE, write("text/plain", "value").header("idempotency-key", "k"), may(Write)),
+        (WRITE, HttpRequest::write(topic, "key=k&if_key_unchanged_since=0", "text/plain", ""), may(Write) && may(Read)),
     ]
 }
 
@@ -212,6 +214,33 @@ async fn a_stream_ends_with_its_permission(cluster: &DevCluster, actor: &Actor, 
     as_actor(other, write).send(node).await.ok();
     assert_eq!(stream.problem().await["status"], 403);
     assert_eq!(other_stream.record().await["value"], "secret");
+}
+
+/// Two of the three nodes forward the requests, and the leader checks whose keys they have (R25).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idempotency_key_belongs_to_its_principal() {
+    let (cluster, actors) = start(3, vec![vec![(Topic, Read), (Topic, Write)]; 2]).await;
+    let topic = &actors[2].topic;
+
+    let mut offsets = Vec::new();
+    for actor in &actors[2..] {
+        let query = format!("key={}&if_key_unchanged_since=0", actor.topic);
+        let write = HttpRequest::write(topic, &query, "text/plain", "value");
+        let write = as_actor(actor, write.header("idempotency-key", "same"));
+        for node in &cluster.addresses {
+            let response = eventually("the user to reach the node", || async {
+                let response = write.send(node).await;
+                match response.status {
+                    200 => Ok(response.ok()),
+                    _ => Err(response.body),
+                }
+            });
+            offsets.push(response.await["records"][0]["offset"].as_u64().unwrap());
+        }
+    }
+
+    let first = offsets[0];
+    assert_eq!(offsets, [[first; 3], [first + 1; 3]].concat());
 }
 
 /// The cases share a cluster, because starting one takes most of the time.

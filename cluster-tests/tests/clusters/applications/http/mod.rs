@@ -4,6 +4,7 @@ mod bad_input;
 mod browsers;
 mod events;
 mod gaps;
+mod keys;
 mod reads;
 mod selection;
 mod turns;
