@@ -359,7 +359,7 @@ prepare_all_kafka_clients() {
 # kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
 prepare_kafka_clients() {
     require_java
-    install_commands kcat:kcat pgrep:procps
+    install_commands kcat:kcat pgrep:procps curl:curl jq:jq
     prepare_kafka_python
     with_lock kafka-java download_kafka_jars
 }

@@ -1,6 +1,7 @@
 """Queues (share groups, KIP-932) whose workers a test starts and watches, in four client libraries.
 
 The workers run in QueueWorkers.java, queue_worker.py or franz-go-worker, and close at the end of their standard input.
+The one in curl_worker.sh runs until it is killed.
 The first word of a record's value is its job, and a second word such as `20ms` is the time that it takes. Workers accept
 every record except these, of which the gRPC worker knows the first four:
 
@@ -186,6 +187,10 @@ class Queue:
 
     def start_grpc(self, node=1):
         return self.start(grpc_command(HERE / "queue_worker.py", grpc_nodes(self.cluster, node)), ["grpc"])
+
+    def start_curl(self):
+        nodes = self.cluster.addresses
+        return self.start(["env", f"PYTHON={sys.executable}", HERE / "curl_worker.sh", nodes[1], nodes[2]], ["curl"])
 
     def close_workers(self):
         """Closes all workers, and waits until they have left the queue."""

@@ -256,6 +256,36 @@ def test_a_busy_franz_go_worker_runs_each_job_once(shared_cluster, client):
         queue.check(len(queue.deliveries) == len(queue.records), "jobs ran twice")
 
 
+@pytest.mark.nightly
+def test_a_curl_worker_shares_a_queue_with_a_java_worker_in_key_order(shared_cluster):
+    # A multiple of the partitions, so that each key stays in one of them.
+    keys = 12
+    with Queue(shared_cluster, "curl-and-java", 3, max_poll_records=1) as queue:
+        queue.configure({"share.key.order": "true"})
+        queue.start_curl()
+        queue.start_java("record_limit")
+        queue.wait_until_joined()
+
+        def write_round():
+            for _ in range(2 * keys):
+                job = random.choice(["accept", "accept", "release"])
+                queue.write(f"{job} 20ms".encode(), f"key-{len(queue.records) % keys}".encode())
+            queue.wait_until_done()
+
+        def counts():
+            return collections.Counter(delivery.worker for delivery in list(queue.deliveries))
+
+        queue.wait("both have worked", lambda: min(counts()["curl"], counts()["record_limit"]) >= 40, 120, step=write_round)
+        queue.wait("all acceptances are reported", lambda: all(it[-1].outcome == "accept" for it in queue.histories().values()))
+
+        next_numbers = list(range(keys))
+        for delivery in sorted(queue.deliveries):
+            number = queue.number(delivery)
+            queue.check(number == next_numbers[number % keys], f"{delivery} is out of key order")
+            next_numbers[number % keys] += keys * (delivery.outcome == "accept")
+        print(f"{len(queue.records)} records, delivered to {dict(counts())}")
+
+
 def test_workers_cannot_join_or_disturb_a_consumer_group(cluster):
     with Queue(cluster, "consumed", 3) as queue, Clients(cluster.kafka_bootstrap) as clients:
         topics = clients.topics

@@ -43,6 +43,17 @@ impl HttpRequest {
         }
     }
 
+    /// Receives records of a queue.
+    pub fn receive(queue: &str, query: &str) -> Self {
+        Self::new("POST", format!("/v1/queues/{queue}/receive?{query}"))
+    }
+
+    /// Reports an outcome to a queue. `action` is the last segment of the path.
+    pub fn acknowledge(queue: &str, action: &str, body: &serde_json::Value) -> Self {
+        Self::new("POST", format!("/v1/queues/{queue}/{action}"))
+            .body("application/json", body.to_string())
+    }
+
     /// A `GET` request.
     pub fn get(target: impl Into<String>) -> Self {
         Self::new("GET", target)

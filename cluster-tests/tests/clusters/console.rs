@@ -2,6 +2,7 @@
 
 mod browser;
 mod copies;
+mod dead_letters;
 mod schemas;
 mod security;
 

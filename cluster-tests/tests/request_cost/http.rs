@@ -19,6 +19,7 @@ const HEAD_BYTES: usize = 30_000;
 /// A body below this size fits the topic's `max.message.bytes`.
 const BATCH_BYTES: usize = 1_000_000;
 const MAX_BODY_BYTES: usize = 16_000_000;
+const MAX_OUTCOME_BODY_BYTES: usize = 250_000;
 const MAX_REGISTRY_BODY_BYTES: usize = 3_000_000;
 
 pub struct HttpProbe {
@@ -153,6 +154,27 @@ impl HttpProbes {
         self.add(WRITE, "longest field name", with_field(&"a".repeat(max_bytes), String::new()));
     }
 
+    #[rustfmt::skip]
+    fn add_queues(&mut self, max_bytes: usize) {
+        const RECEIVE: &str = "POST /v1/queues/{queue}/receive";
+        let long = "a".repeat(HEAD_BYTES);
+        let queue = format!("{NAME}-http");
+        self.add_valid(RECEIVE, "highest limit", HttpRequest::receive(&queue, &format!("topic={NAME}&from=earliest&limit=100")), 0);
+        self.add(RECEIVE, "longest queue", HttpRequest::receive(&format!("{PREFIX}{long}"), &format!("topic={NAME}")));
+        self.add(RECEIVE, "longest topic", HttpRequest::receive(&queue, &format!("topic={PREFIX}{long}")));
+
+        let receipt = format!(r#""1-{:032}-1""#, 0);
+        let list = |item: &str, count: usize| format!(r#"{{"receipts":[{}]}}"#, vec![item; count].join(","));
+        for route in ["POST /v1/queues/{queue}/accept", "POST /v1/queues/{queue}/release", "POST /v1/queues/{queue}/reject", "POST /v1/queues/{queue}/renew"] {
+            let path = route["POST ".len()..].replace("{queue}", &queue);
+            let post = |body: String| HttpRequest::new("POST", path.as_str()).body(JSON, body);
+            self.add(route, "most receipts", post(list(&receipt, 100))).items = 100;
+            self.add(route, "excessive receipts", post(list(&receipt, max_bytes / 40)));
+            self.add(route, "empty receipts", post(list("\"\"", max_bytes / 3)));
+            self.add(route, "longest reason", post(format!(r#"{{"receipts":[{receipt}],"reason":"{}"}}"#, "a".repeat(max_bytes))));
+        }
+    }
+
     /// This node parses schemas in its own process, so their cost is left to the tests of the child process.
     #[rustfmt::skip]
     fn add_registry(&mut self, max_bytes: usize) {
@@ -184,6 +206,7 @@ pub fn probes(caller: Caller, max_items: usize, max_bytes: usize) -> Vec<HttpPro
     };
     // The reads come first, while the tenant's topic has only one record.
     probes.add_reads();
+    probes.add_queues(max_bytes.min(MAX_OUTCOME_BODY_BYTES));
     probes.add_writes(max_items, max_bytes.min(MAX_BODY_BYTES));
 
     assert_all_routes(probes.list.iter().map(|probe| probe.route));

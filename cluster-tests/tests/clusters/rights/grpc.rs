@@ -119,6 +119,8 @@ fn rows_of_groups(actor: &Actor) -> Vec<Row> {
         row!("Groups/Describe", DescribeGroupRequest { group: group }, may(Describe) && may(DescribeConfigs)).listing(SESSION_TIMEOUT),
         row!("Groups/DescribeSettings", DescribeGroupSettingsRequest { group: MISSING }, may(DescribeConfigs)),
         row!("Groups/AlterSettings", AlterGroupSettingsRequest { group: MISSING, unset: [SESSION_TIMEOUT.to_owned()] }, may(AlterConfigs)),
+        row!("Groups/CreateQueue", CreateQueueRequest { group: fresh(), topics: [topic.clone()] }, may(Read) && reads),
+        row!("Groups/RetryDeadLetters", RetryDeadLettersRequest { group: MISSING }, may(Read)),
         row!("Groups/ListSettings", ListGroupSettingsRequest {}, may(DescribeConfigs)).listing(group),
     ]
 }

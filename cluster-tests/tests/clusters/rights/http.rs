@@ -6,11 +6,12 @@ use cluster_tests::http::{EventStream, HttpRequest, NDJSON, assert_all_routes};
 use cluster_tests::{DevCluster, eventually};
 use futures::{StreamExt, stream};
 use quorate_auth::Operation::{Describe, Read, Write};
-use quorate_auth::ResourceType::Topic;
+use quorate_auth::ResourceType::{Group, Topic};
 use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::Endpoint;
+use serde_json::json;
 
 use super::{Actor, PASSWORD, assert_none, grant, sets_of_rights, start};
 use crate::console::answer_to_form;
@@ -34,7 +35,15 @@ fn rows(actor: &Actor) -> Vec<(&'static str, HttpRequest, bool)> {
     let may = |operation| actor.has(Topic, operation);
     let read = |query| HttpRequest::read(topic, query);
     let write = |media_type, body| HttpRequest::write(topic, "", media_type, body);
+    let works = actor.has(Group, Read);
+    let receive = HttpRequest::receive(&actor.group, &format!("topic={topic}"));
+    let outcome = |action| HttpRequest::acknowledge(&actor.group, action, &json!({"receipts": [format!("1-{:032}-1", 0)]}));
     vec![
+        ("POST /v1/queues/{queue}/receive", receive, works && may(Read)),
+        ("POST /v1/queues/{queue}/accept", outcome("accept"), works),
+        ("POST /v1/queues/{queue}/release", outcome("release"), works),
+        ("POST /v1/queues/{queue}/reject", outcome("reject"), works),
+        ("POST /v1/queues/{queue}/renew", outcome("renew"), works),
         ("GET /v1/openapi.json", HttpRequest::get("/v1/openapi.json"), true),
         ("GET /v1/topics", HttpRequest::get("/v1/topics"), actor.user.is_some()),
         ("GET /v1/topics/{topic}", HttpRequest::get(format!("/v1/topics/{topic}")), may(Describe)),
@@ -57,7 +66,7 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
     for (route, request, is_allowed) in rows(actor) {
         let response = as_actor(actor, request).send(node).await;
         let body = &response.body;
-        let is_served = response.status == 200;
+        let is_served = response.status == 200 || body.contains("INVALID_RECORD_STATE");
         wrong.extend(actor.judge(route, (is_allowed, is_served), body));
 
         if !is_served {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use cluster_tests::http::HttpRequest;
 use cluster_tests::queues::WorkCall;
 use cluster_tests::store::to_map;
 use cluster_tests::{CommandResult, DevCluster, eventually};
@@ -16,8 +17,10 @@ use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_proto::v1::work_request::{Join, Message as Request, Outcome, Reject};
 use quorate_types::Endpoint;
+use serde_json::json;
 use tonic::{Code, Status};
 
+use super::http::as_actor;
 use super::{Actor, Right, client_of, grant, start};
 use crate::BINARY;
 
@@ -118,6 +121,33 @@ async fn permission_is_revoked(
     accept_next(&mut other).await.unwrap();
 }
 
+/// Both actors may read all of the test's groups and topics.
+async fn a_receipt_needs_its_principal(cluster: &DevCluster, owner: &Actor, other: &Actor) {
+    let receive = HttpRequest::receive(
+        &owner.group,
+        &format!("topic={}&wait_ms=30000", owner.topic),
+    );
+    let response = as_actor(owner, receive).send(&cluster.addresses[0]).await;
+    let body = json!({"receipts": [response.ok()["records"][0]["receipt"]]});
+    let send = async |actor: &Actor, action: &str, node: usize| {
+        let request = HttpRequest::acknowledge(&owner.group, action, &body);
+        as_actor(actor, request)
+            .send(&cluster.addresses[node])
+            .await
+    };
+
+    for node in [0, 1] {
+        send(other, "accept", node).await.problem(409);
+    }
+    assert_eq!(send(owner, "renew", 1).await.status, 204);
+    revoke(cluster, owner, (Topic, Read)).await;
+    let status = send(owner, "accept", 1).await.status;
+    assert!(
+        [403, 409].contains(&status),
+        "the worker may have ended, but not {status}"
+    );
+}
+
 async fn dead_letter_topic_needs_write(cluster: &DevCluster, actor: &Actor) {
     let allowed = [(
         "errors.deadletterqueue.group.enable".to_owned(),
@@ -151,16 +181,17 @@ async fn dead_letter_topic_needs_write(cluster: &DevCluster, actor: &Actor) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_stops_when_it_loses_a_permission() {
     let mut sets = vec![vec![(Topic, Describe), (Group, AlterConfigs)]];
-    sets.extend(vec![vec![(Topic, Read), (Group, Read)]; 6]);
+    sets.extend(vec![vec![(Topic, Read), (Group, Read)]; 8]);
     let (cluster, actors) = start(3, sets).await;
 
-    let revocations = actors[3..].iter().enumerate().map(|(index, actor)| {
+    let revocations = actors[3..9].iter().enumerate().map(|(index, actor)| {
         let node = &cluster.addresses[index % 3];
         let kind = if index < 3 { Topic } else { Group };
         permission_is_revoked(&cluster, node, actor, kind)
     });
     tokio::join!(
         join_all(revocations),
+        a_receipt_needs_its_principal(&cluster, &actors[9], &actors[10]),
         dead_letter_topic_needs_write(&cluster, &actors[2])
     );
 }
@@ -228,4 +259,27 @@ async fn dead_letters_need_the_permissions_of_the_user_who_configured_them() {
 
     configure(&admin).await;
     wait_for_letters("marked-record second").await;
+
+    let client = client_of(&cluster, &actor);
+    let retry = || client.retry_dead_letters(&actor.group);
+    assert_eq!(
+        retry().await.unwrap_err().code(),
+        Some(ErrorCode::GroupAuthorizationFailed)
+    );
+    let read = grant(user, (Group, Read));
+    admin
+        .alter_security([read], LockoutCheck::Enforce)
+        .await
+        .unwrap();
+    revoke(&cluster, &actor, (Topic, Read)).await;
+    assert_eq!(
+        retry().await.unwrap_err().code(),
+        Some(ErrorCode::TopicAuthorizationFailed)
+    );
+    let read = grant(user, (Topic, Read));
+    admin
+        .alter_security([read], LockoutCheck::Enforce)
+        .await
+        .unwrap();
+    assert_eq!(retry().await.unwrap().retried, 2);
 }
