@@ -1,12 +1,13 @@
-//! Runs a node's dead-letter transactions (Q10). No step is retried, so that many of them fail or end in doubt.
+//! Runs a node's dead-letter transactions (Q10). No step is retried, so that many of them fail or end in doubt. An
+//! operator retries some of the letters as soon as they are committed (Q20).
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_metadata::{
-    Command, EndTransaction, InitTransactions, Outcome, Tenant, TransactionChange,
-    TransactionResult,
+    Command, EndTransaction, InitTransactions, Outcome, RetryDeadLetters, Tenant,
+    TransactionChange, TransactionResult,
 };
 use quorate_queue::{Answer, DeadLetter, DeadLetterError, DeadLetterJob, DeadLetters, JobResult};
 use quorate_record::{Batch, ProducerTag};
@@ -201,6 +202,25 @@ impl World {
         self.queue.as_mut()?.letter_writes.remove(&id)
     }
 
+    fn retry_letters(&mut self, transaction: &LetterTransaction) {
+        let records = std::mem::take(&mut self.queue_run().oracle.retriable);
+        if self.is_converging || records.is_empty() {
+            return;
+        }
+
+        let group = transaction.job.load.group.clone();
+        let letters = transaction.letters.partition;
+        let from = self.quorum.latest().retried_until(&group, letters);
+        let command = Command::RetryDeadLetters(RetryDeadLetters {
+            group,
+            letters,
+            from,
+            until: from.next(),
+            records: records.into_iter().collect(),
+        });
+        self.propose_then(transaction.node, command, |_, _| ());
+    }
+
     fn commit_letters(&mut self, transaction: Rc<LetterTransaction>, key: TransactionKey) {
         if transaction.has_ended.get() {
             return;
@@ -224,6 +244,11 @@ impl World {
                 queue: Some(update),
                 ..EndTransaction::commit(key)
             });
+            if world.rng.random_bool(0.3) {
+                let wait = us(world.rng.random_range(0..10_000));
+                let transaction = Rc::clone(&transaction);
+                world.after_on(node, wait, move |world| world.retry_letters(&transaction));
+            }
             if !world.is_converging && world.rng.random_bool(0.25) {
                 // The node stops waiting, but its request is still on its way.
                 let command = Command::AlterTransactions {

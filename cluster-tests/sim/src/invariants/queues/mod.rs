@@ -7,7 +7,8 @@
 //! - the content of dead letters, and delivery counts;
 //! - that a lost record is delivered after an unclean election has brought it back, in the cases that Q3 names. Runs with
 //!   remote logs assume that it has left the disk;
-//! - I41, I44 and I45 across an unclean election, which may move the queue back.
+//! - I41, I44 and I45 across an unclean election, which may move the queue back;
+//! - I41 and I43 to I45 for a record whose dead letter has been retried (Q20).
 
 mod checks;
 mod locks;
@@ -77,6 +78,8 @@ pub(crate) struct QueueOracle {
     /// The partitions of the queue's topics, until they are deleted.
     partitions: BTreeMap<TopicPartition, PartitionRecords>,
     letters: BTreeMap<TransactionKey, WrittenLetters>,
+    /// The records whose first letter has been committed, until a retry takes them.
+    pub(crate) retriable: BTreeMap<TopicPartition, Vec<Offset>>,
     /// The records that have reached the delivery limit, and the letters that were committed.
     given_up: u64,
     committed_letters: u64,
@@ -91,6 +94,7 @@ impl QueueOracle {
             locks: Locks::new(plan.lock_duration),
             partitions: BTreeMap::new(),
             letters: BTreeMap::new(),
+            retriable: BTreeMap::new(),
             given_up: 0,
             committed_letters: 0,
             violation: None,
@@ -290,6 +294,10 @@ impl QueueOracle {
                 (TransactionStatus::Open, _) => drop(self.letters.insert(key, letters)),
                 (TransactionStatus::Committed, Some(partition)) => {
                     self.committed_letters += letters.records.len() as u64;
+                    let offsets = letters.records.iter().map(|(offset, _)| *offset);
+                    let first = offsets.filter(|offset| !partition.retried.contains(offset));
+                    self.retriable.entry(id).or_default().extend(first);
+
                     let epoch = letters.source.leader_epoch;
                     let mut records = letters.records.into_iter();
                     let result = records.try_for_each(|record| partition.on_letter(record, epoch));
@@ -312,6 +320,14 @@ impl QueueOracle {
         ) else {
             return Ok(());
         };
+        let old_retries = old.and_then(|old| Some(old.queue.as_ref()?.retries));
+        if state.retries > old_retries.unwrap_or(0) {
+            for (offset, record) in &state.open {
+                if record.retry == state.retries {
+                    partition.on_retry(*offset);
+                }
+            }
+        }
         if old_update == Some(state.update) {
             return Ok(());
         }

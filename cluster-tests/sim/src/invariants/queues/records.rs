@@ -65,6 +65,8 @@ pub(super) struct PartitionRecords {
     /// The offsets of each leader's log that have been observed.
     pub(super) observed: BTreeMap<LeaderEpoch, Range<Offset>>,
     pub(super) grant_counts: BTreeMap<Offset, u32>,
+    /// The offsets that a retry of dead letters has opened again (Q20).
+    pub(super) retried: BTreeSet<Offset>,
 }
 
 /// Whether a stored state says that the record at this offset is done.
@@ -159,6 +161,17 @@ impl PartitionRecords {
         Ok(())
     }
 
+    /// Notes that a retry has opened a record again, so that a worker must finish it once more.
+    pub(super) fn on_retry(&mut self, offset: Offset) {
+        self.retried.insert(offset);
+        // After an unclean election, the offset may stand for another record.
+        if let (Some(id), None) = (self.id_at(offset), self.unclean_epoch) {
+            let record = self.record(id);
+            record.is_finished = false;
+            record.is_done = false;
+        }
+    }
+
     /// Checks a delivery by the current leader.
     pub(super) fn check_delivery(
         &mut self,
@@ -172,10 +185,14 @@ impl PartitionRecords {
         let observed = self.log_epoch.and_then(|epoch| self.observed.get(&epoch));
         // The leader can deliver a record from its cache after retention has removed it.
         let has_expired = observed.is_some_and(|observed| id.0 < observed.start);
+        let is_retried = self.retried.contains(&id.0);
         let record = self.record(id);
         record.key = key;
         record.is_owed = true;
         record.is_removed |= has_expired;
+        if is_retried {
+            return Ok(());
+        }
 
         if record.accepted_in.is_some() && record.accepted_in >= unclean_epoch {
             return Err(format!(
@@ -191,10 +208,11 @@ impl PartitionRecords {
     }
 
     pub(super) fn check_order(&self, id: RecordId, key: Option<KeyHash>) -> Result<(), String> {
-        if key.is_none() || self.id_at(id.0) != Some(id) {
+        if key.is_none() || self.id_at(id.0) != Some(id) || self.retried.contains(&id.0) {
             return Ok(());
         }
-        match self.pending_records(id.0).find(|(_, other)| *other == key) {
+        let mut earlier = self.pending_records(id.0);
+        match earlier.find(|(offset, other)| *other == key && !self.retried.contains(offset)) {
             Some((offset, _)) => Err(format!(
                 "I43 {id:?} is delivered before offset {offset} is done"
             )),
@@ -204,10 +222,11 @@ impl PartitionRecords {
 
     pub(super) fn on_letter(&mut self, id: RecordId, epoch: LeaderEpoch) -> Result<(), String> {
         let unclean_epoch = self.unclean_epoch;
+        let is_retried = self.retried.contains(&id.0);
         let record = self.record(id);
         record.is_finished = true;
         match record.letter_in.replace(epoch) {
-            Some(first) if Some(first) >= unclean_epoch => {
+            Some(first) if Some(first) >= unclean_epoch && !is_retried => {
                 Err(format!("I45 {id:?} gets a second dead letter"))
             }
             _ => Ok(()),
