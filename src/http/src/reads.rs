@@ -7,6 +7,7 @@ pub(crate) mod selection;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::StatusCode;
 use http::request::Parts;
 use quorate_auth::Operation;
 use quorate_gateway::{Caller, Start};
@@ -33,6 +34,8 @@ pub(crate) struct ReadRequest {
     pub(crate) topic: Topic,
     /// The parameter `partition`, or else the partition of the selected key.
     pub(crate) partition: Option<PartitionId>,
+    /// The key that has determined `partition`, if one has.
+    pub(crate) partition_key: Option<Bytes>,
     pub(crate) selection: Selection,
     /// The number of selected records before the end at which to start. It is `None` if there is a cursor.
     pub(crate) last: Option<usize>,
@@ -94,7 +97,18 @@ impl ReadRequest {
                 .as_ref()
                 .is_some_and(|cursor| !belongs_to(cursor, topic, caller))
         };
+        let partition_key = match partition {
+            Some(_) => None,
+            None => selection.key.clone(),
+        };
+        let check_key = |topic: &Topic| match (&partition_key, &cursor) {
+            (Some(key), Some(cursor)) if cursor.positions.len() == 1 => {
+                check_key_partition(key, cursor.first_partition, topic.partitions)
+            }
+            _ => Ok(()),
+        };
         if is_foreign(&topic)
+            || check_key(&topic).is_err()
             || partition.is_some_and(|partition| partition.get() >= topic.partitions)
         {
             caller.fresh_metadata().await.ok_or_else(unavailable)?;
@@ -107,9 +121,11 @@ impl ReadRequest {
             );
             return Err(Problem::new(ErrorCode::InconsistentTopicId, message));
         }
+        check_key(&topic)?;
+
         let by_key = || {
             Some(partition_for_key(
-                selection.key.as_deref()?,
+                partition_key.as_deref()?,
                 topic.partitions,
             ))
         };
@@ -123,6 +139,7 @@ impl ReadRequest {
         Ok(Self {
             topic,
             partition,
+            partition_key,
             selection,
             last,
             encoding,
@@ -166,6 +183,23 @@ impl ReadRequest {
         }
         Ok((first, count))
     }
+}
+
+/// Fails if a key is no longer written to `partition`, so that its reader does not wait there for records in vain.
+pub(crate) fn check_key_partition(
+    key: &[u8],
+    partition: PartitionId,
+    partition_count: u32,
+) -> Result<(), Problem> {
+    let current = partition_for_key(key, partition_count);
+    if current == partition {
+        return Ok(());
+    }
+    let message = format!(
+        "the key is written to partition {current}, but the cursor is in partition {partition}; if partitions were added, \
+         finish with partition={partition} and the cursor, and then read the key again without them"
+    );
+    Err(Problem::invalid(message).with_status(StatusCode::CONFLICT))
 }
 
 /// Whether this node's image has the topic, the partitions and the unclean elections that a cursor refers to.

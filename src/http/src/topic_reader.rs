@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -21,7 +22,7 @@ use crate::partition_feed::{FeedSource, Feeds, FetchedRecords, PartitionFeed, Re
 use crate::problem::Problem;
 use crate::reads::encoding::ValueEncoding;
 use crate::reads::last::BackwardSearch;
-use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable};
+use crate::reads::{LEADER_TIMEOUT, ReadRequest, check_key_partition, unavailable};
 
 /// How long the records of some partitions wait for those of the others.
 pub(crate) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
@@ -51,6 +52,8 @@ pub(crate) struct TopicReader {
     encoding: ValueEncoding,
     isolation: Isolation,
     reads_all_partitions: bool,
+    /// See [`ReadRequest::partition_key`].
+    partition_key: Option<Bytes>,
     pending: FuturesUnordered<BoxFuture<'static, Result<ReadyFetch, ReadFailure>>>,
     ready: Vec<ReadyFetch>,
     /// For each partition whose next fetch may have records, how long the others wait for it. Without that wait, the
@@ -100,6 +103,7 @@ impl TopicReader {
             encoding: request.encoding,
             isolation: request.isolation,
             reads_all_partitions: request.partition.is_none(),
+            partition_key: request.partition_key.clone(),
             pending: FuturesUnordered::new(),
             ready: Vec::new(),
             awaited_until: Vec::new(),
@@ -122,6 +126,9 @@ impl TopicReader {
 
         let mut ends = Vec::new();
         if let Some(last) = request.last {
+            if let Some(Start::Offset(..)) = request.start {
+                reader.check_positions().await?;
+            }
             ends = Box::pin(reader.move_to_last(last)).await?;
         }
         reader.start_partitions(count, if kind == ReadKind::Page { &ends } else { &[] });
@@ -233,13 +240,19 @@ impl TopicReader {
         }));
     }
 
-    /// Starts reading the partitions that have been added to the topic, if the request is for all partitions.
+    /// Starts reading the partitions that have been added to the topic, if the request is for all partitions. Fails if
+    /// they have moved the key that the reader follows.
     pub(crate) fn add_new_partitions(&mut self) -> Result<(), Problem> {
         let count = self
             .caller
             .metadata()
             .topic(self.feeds.topic.id)
             .map_or(0, |topic| topic.partitions as usize);
+        if let Some(key) = &self.partition_key
+            && count > 0
+        {
+            check_key_partition(key, self.cursor.first_partition, count as u32)?;
+        }
         if !self.reads_all_partitions || count <= self.cursor.positions.len() {
             return Ok(());
         }

@@ -294,9 +294,11 @@ pub fn command() -> clap::Command {
         }
     }
 
-    // In `quota`, --user names the subject of a quota. The user who logs in precedes the command.
-    let login = find(&root, "login-user").map(|arg| arg.long("login-user").hide(true));
-    root = root.mut_subcommand("quota", |quota| quota.args(login));
+    // These commands have their own --user. For them, the user who logs in precedes the command.
+    for name in ["quota", "client"] {
+        let login = find(&root, "login-user").map(|arg| arg.long("login-user").hide(true));
+        root = root.mut_subcommand(name, |command| command.args(login));
+    }
 
     // `dev` itself starts a cluster. Its subcommands, such as `dev kill`, select a running cluster with these flags.
     let bootstrap = find(&root, "bootstrap");

@@ -6,7 +6,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_record::{Record, record_as_json};
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::parameters::Parameters;
@@ -113,31 +113,38 @@ impl ValueEncoding {
     }
 }
 
-/// Returns a value without the whitespace between its tokens, or `None` if it is not JSON. Numbers keep all their digits.
+/// Returns a value without the whitespace between its tokens, or `None` if it is not JSON that common parsers accept.
+/// Numbers keep all their digits.
 fn compact_json(value: &[u8]) -> Option<Vec<u8>> {
-    serde_json::from_str::<IgnoredAny>(str::from_utf8(value).ok()?).ok()?;
+    // This checks the grammar, but neither the depth, nor the range of numbers, nor the text of strings.
+    serde_json::from_slice::<IgnoredAny>(value).ok()?;
 
     let mut json = Vec::with_capacity(value.len());
     let mut depth = 0;
-    let mut is_in_string = false;
-    let mut bytes = value.iter().copied();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => {
-                json.extend([byte, bytes.next()?]);
-                continue;
-            }
-            b'"' => is_in_string = !is_in_string,
-            _ if is_in_string => {}
+    let mut rest = value.trim_ascii_start();
+    while let Some(first) = rest.first() {
+        match first {
             b'[' | b'{' if depth == MAX_JSON_DEPTH => return None,
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth -= 1,
-            _ if byte.is_ascii_whitespace() => continue,
             _ => {}
         }
-        json.push(byte);
+        let length = match first {
+            b'"' => token_length::<String>(rest)?,
+            b'-' | b'0'..=b'9' => token_length::<f64>(rest)?,
+            _ => 1,
+        };
+        json.extend(&rest[..length]);
+        rest = rest[length..].trim_ascii_start();
     }
     Some(json)
+}
+
+/// The length of the first token of `json`, if it is a valid `T`.
+fn token_length<T: DeserializeOwned>(json: &[u8]) -> Option<usize> {
+    let mut tokens = serde_json::Deserializer::from_slice(json).into_iter::<T>();
+    tokens.next()?.ok()?;
+    Some(tokens.byte_offset())
 }
 
 /// An upper bound for bytes as a JSON string, with escapes or in base64.
@@ -168,6 +175,8 @@ mod tests {
         for value in [
             &b""[..],
             b"1 2",
+            b"[1e999]",
+            br#""\ud800""#,
             b"1,\"key\":2",
             b"\"\xff\"",
             too_deep.as_bytes(),

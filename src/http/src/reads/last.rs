@@ -14,6 +14,10 @@ use crate::partition_feed::{FeedSource, Feeds};
 use crate::problem::Problem;
 use crate::reads::selection::{MAX_SCAN_BYTES, scan_size};
 
+/// The least that a fetch counts if it does not finish its window. It may have been filled with aborted records, which
+/// the search does not see.
+const MIN_PARTIAL_FETCH_BYTES: usize = 64 << 10;
+
 /// The end of one partition.
 struct Tail {
     source: FeedSource,
@@ -26,6 +30,8 @@ struct Tail {
     reached: Timestamp,
     /// The number of offsets to read next.
     window: u64,
+    /// The average size of an offset in the last window, or `None` before the first one.
+    offset_bytes: Option<u64>,
 }
 
 impl Tail {
@@ -82,6 +88,7 @@ impl<'a> BackwardSearch<'a> {
             candidates: VecDeque::new(),
             reached: Timestamp::from_millis(i64::MAX),
             window,
+            offset_bytes: None,
         });
         let mut tails: Vec<Tail> = tails.collect();
 
@@ -107,28 +114,42 @@ impl<'a> BackwardSearch<'a> {
     }
 
     async fn read_window(&mut self, tail: &mut Tail) -> Result<(), Problem> {
+        // A window is read from its oldest record, so one that exceeds the limit would hide matches that are within it.
+        if let Some(offset_bytes) = tail.offset_bytes {
+            let room = MAX_SCAN_BYTES.saturating_sub(self.scanned_bytes) as u64;
+            let affordable = (room / 2).checked_div(offset_bytes).unwrap_or(u64::MAX);
+            tail.window = tail.window.saturating_mul(2).min(affordable).max(1);
+        }
         let until = tail.unread.end;
         let from = Offset::new(until.get().saturating_sub(tail.window)).max(tail.unread.start);
         tail.unread.end = from;
-        tail.window = tail.window.saturating_mul(2);
 
         let mut feed = self.feeds.open(tail.source.clone(), from, Some(until));
         let mut position = tail.position(from);
+        let mut window_bytes = 0;
         while position.offset < until {
-            if self.scanned_bytes >= MAX_SCAN_BYTES {
+            // Every partition gets one fetch, without which not even the newest record could be determined.
+            let is_first_fetch = tail.offset_bytes.is_none() && position.offset == from;
+            if self.scanned_bytes >= MAX_SCAN_BYTES && !is_first_fetch {
                 return Err(too_far());
             }
             let result = feed.fetch(position).await;
             let fetched = result.map_err(|failure| failure.into_problem(self.floor))?;
             position = fetched.history.advance(position, fetched.end);
 
-            self.scanned_bytes += fetched.skipped.bytes;
+            let mut bytes =
+                fetched.skipped.bytes + fetched.records.iter().map(scan_size).sum::<usize>();
+            if position.offset < until {
+                bytes = bytes.max(MIN_PARTIAL_FETCH_BYTES);
+            }
+            self.scanned_bytes += bytes;
+            window_bytes += bytes as u64;
+
             self.warning = self.warning.take().or(fetched.skipped.warning);
             if let Some(timestamp) = fetched.skipped.first_timestamp {
                 tail.reached = tail.reached.min(timestamp);
             }
             for record in fetched.records {
-                self.scanned_bytes += scan_size(&record);
                 tail.reached = tail.reached.min(record.timestamp);
                 if tail.candidates.len() == self.missing {
                     tail.candidates.pop_front();
@@ -136,13 +157,14 @@ impl<'a> BackwardSearch<'a> {
                 tail.candidates.push_back((record.offset, record.timestamp));
             }
         }
+        tail.offset_bytes = Some(window_bytes / until.since(from));
         Ok(())
     }
 }
 
 fn too_far() -> Problem {
     let message = format!(
-        "the search for the last records has reached its limit of {} MiB; ask for fewer, limit the search with offset or \
+        "the search for the last records has reached its limit of {} MiB; ask for fewer, limit the search with partition, offset or \
          timestamp_ms, or read without last and follow the cursor",
         MAX_SCAN_BYTES >> 20
     );

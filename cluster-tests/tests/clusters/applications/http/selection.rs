@@ -1,7 +1,8 @@
 //! Plain JSON, the encodings of values, and reads by key, by filter and from the last records.
 
-use cluster_tests::Cluster;
 use cluster_tests::http::{EventStream, HttpRequest, avro_record, with_schema_id};
+use cluster_tests::{Cluster, eventually};
+use quorate_record::partition_for_key;
 use quorate_types::Endpoint;
 use serde_json::{Value, json};
 
@@ -185,6 +186,31 @@ async fn records_are_selected(cluster: &Cluster, nodes: &[Endpoint]) {
     }
 }
 
+async fn a_reader_learns_that_its_key_has_moved(cluster: &Cluster, node: &Endpoint) {
+    const TOPIC: &str = "growing";
+    create_topic(cluster, TOPIC, 1).await;
+    let mut keys = (0..).map(|number| format!("k{number}"));
+    let key = keys.find(|key| partition_for_key(key.as_bytes(), 2).get() == 1);
+    let query = format!("key={}", key.unwrap());
+    let mut stream = EventStream::start(node, HttpRequest::read(TOPIC, &query))
+        .await
+        .unwrap();
+    let page = read_all(node, TOPIC, &query).await;
+    let query = format!("{query}&cursor={}", page["cursor"].as_str().unwrap());
+
+    cluster.client.add_partitions(TOPIC, 2).await.unwrap();
+    eventually("the cursor to be refused", || async {
+        let response = HttpRequest::read(TOPIC, &query).send(node).await;
+        (response.status == 409).then_some(()).ok_or(response.body)
+    })
+    .await;
+    read_all(node, TOPIC, &format!("{query}&partition=0")).await;
+
+    // An idle stream would notice it only with its next keepalive.
+    write(node, TOPIC, "partition=0", BINARY, "other").await;
+    assert_eq!(stream.problem().await["status"], 409);
+}
+
 async fn filters_see_decoded_records(cluster: &Cluster, node: &Endpoint) {
     const TOPIC: &str = "avro";
     create_topic(cluster, TOPIC, 1).await;
@@ -256,6 +282,13 @@ async fn a_scan_is_bounded(cluster: &Cluster, node: &Endpoint) {
 
     let page = read_all(node, TOPIC, "key=rare&last=1").await;
     assert_eq!(column(&page, "value"), json!(["second"]));
+    // This record is 15 MB before the end, in a window that would exceed the limit if it simply doubled.
+    let page = read_all(node, TOPIC, "where=offset=6&last=1").await;
+    assert_eq!(column(&page, "offset"), json!([6]));
+    HttpRequest::read(TOPIC, "offset=1000&last=1")
+        .send(node)
+        .await
+        .problem(400);
     let problem = HttpRequest::read(TOPIC, "key=rare&last=2")
         .send(node)
         .await
@@ -275,6 +308,7 @@ async fn plain_json_is_written_and_records_are_selected() {
     tokio::join!(
         documents_keep_their_bytes(&cluster, &nodes[0]),
         records_are_selected(&cluster, &nodes),
+        a_reader_learns_that_its_key_has_moved(&cluster, &nodes[1]),
         filters_see_decoded_records(&cluster, &nodes[1]),
         aborted_records_are_not_among_the_last(&cluster, &nodes[2]),
     );
