@@ -79,7 +79,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
     ];
     let general = [
         "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
-        "GET /links", "GET /links/{link}", "GET /security", "GET /security/add-acl", "GET /find?q=rights", "GET /metrics",
+        "GET /clients", "GET /links", "GET /links/{link}", "GET /security", "GET /security/add-acl", "GET /find?q=rights", "GET /metrics",
     ];
     all.splice(..0, general.map(|request| (request, enters)));
     let with_any_right = ["GET /", "GET /topics", "GET /registry", "HEAD /live", "POST /search/stop"];
