@@ -13,7 +13,7 @@ use quorate_auth::Operation;
 use quorate_broker::Holder;
 use quorate_gateway::{
     AcknowledgeType, Caller, QueueStart, Receipt, ReceiptOutcome, ReceiveRequest, ReceivedRecord,
-    fetch_error,
+    WorkerPool, fetch_error,
 };
 use quorate_net::SharedPermit;
 use quorate_types::{ErrorCode, GroupId, PartitionId};
@@ -59,6 +59,18 @@ impl TryFrom<String> for ReceiptText {
     }
 }
 
+/// Gives records back if their request fails or is canceled before it has a response.
+struct UnsentRecords<'a> {
+    workers: &'a dyn WorkerPool,
+    receipts: Vec<Receipt>,
+}
+
+impl Drop for UnsentRecords<'_> {
+    fn drop(&mut self) {
+        self.workers.give_back(&self.receipts);
+    }
+}
+
 /// Decodes a queue's name from its segment of the path, and checks that the caller may work on it.
 async fn authorize_queue(caller: &Caller, segment: &str) -> Result<GroupId, Problem> {
     let name = percent_decode_str(segment).decode_utf8();
@@ -100,7 +112,15 @@ pub(crate) async fn receive(
         let message = "the node is shutting down; try another node";
         return Err(Problem::new(ErrorCode::BrokerNotAvailable, message));
     };
-    render(caller, encoding, records?).await
+    let records = records?;
+
+    let mut unsent = UnsentRecords {
+        workers: &*api.workers,
+        receipts: records.iter().map(|record| record.receipt).collect(),
+    };
+    let response = render(caller, encoding, records).await?;
+    unsent.receipts.clear();
+    Ok(response)
 }
 
 async fn render(

@@ -220,6 +220,11 @@ impl DeadLetters {
             ("topic", self.source_topic.to_string()),
             ("partition", self.job.load.partition.partition.to_string()),
             ("offset", offset.to_string()),
+            ("topic.id", self.job.source.partition.topic_id.to_string()),
+            (
+                "leader.epoch",
+                self.job.source.leader_epoch.get().to_string(),
+            ),
             ("group", self.job.load.group.to_string()),
             ("delivery.count", open.deliveries.to_string()),
             ("message", format!("the record {reason}")),

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use quorate_metadata::{CommittedOffset, MAX_OPEN_RECORDS, MetadataImage, RetryDeadLetters};
+use quorate_metadata::{CommittedOffset, MAX_OPEN_AFTER_RETRY, MetadataImage, RetryDeadLetters};
 use quorate_record::{Batch, BatchError, Record};
-use quorate_types::{GroupId, Offset, PartitionId, TopicName, TopicPartition};
+use quorate_types::{GroupId, LeaderEpoch, Offset, PartitionId, TopicName, TopicPartition};
 
 use crate::dead_letters::HEADER_PREFIX;
 
@@ -16,15 +16,13 @@ const MAX_LETTERS: usize = 1_000;
 const MAX_SCAN_BYTES: usize = 16 << 20;
 /// The cost of decoding a record without its content, in bytes.
 const RECORD_OVERHEAD: usize = 64;
-/// Retries fill only half of a partition's open records, because its leader may have more than it has stored.
-const MAX_OPEN_AFTER_RETRY: usize = MAX_OPEN_RECORDS / 2;
 
 /// The queue's letters in a range of one partition of the dead-letter topic.
 #[derive(Debug)]
 pub struct LetterScan {
     group: GroupId,
     partition: TopicPartition,
-    /// The offset of each letter, and the record that it names. `None` if the queue has no position in that partition.
+    /// The offset of each letter, and the record that it names. `None` if the queue cannot deliver that.
     letters: Vec<(Offset, Option<(TopicPartition, Offset)>)>,
     end: Offset,
 }
@@ -49,11 +47,18 @@ fn header<T: FromStr>(letter: &Record, name: &str) -> Option<T> {
     std::str::from_utf8(&value).ok()?.parse().ok()
 }
 
+/// Returns `None` if another record may have the offset now, because its topic was deleted or an election has lost it.
 fn named_record(image: &MetadataImage, letter: &Record) -> Option<(TopicPartition, Offset)> {
     let name = TopicName::new(&header::<String>(letter, "topic")?).ok()?;
-    let number = PartitionId::new(header(letter, "partition")?);
-    let partition = TopicPartition::new(image.topic_by_name(&name)?.id, number);
-    Some((partition, Offset::new(header(letter, "offset")?)))
+    let topic = image.topic_by_name(&name)?;
+    let partition = TopicPartition::new(topic.id, PartitionId::new(header(letter, "partition")?));
+    let offset = Offset::new(header(letter, "offset")?);
+    let epoch = LeaderEpoch::new(header(letter, "leader.epoch")?);
+
+    let mut losses = image.partition(&partition)?.losses.iter();
+    let is_lost = losses.any(|loss| loss.epoch > epoch && loss.from <= offset);
+    let is_same_topic = header::<String>(letter, "topic.id")? == topic.id.to_string();
+    (is_same_topic && !is_lost).then_some((partition, offset))
 }
 
 impl LetterScan {

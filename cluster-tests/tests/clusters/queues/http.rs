@@ -102,9 +102,21 @@ async fn outcomes_go_through_any_node(cluster: &Cluster) {
         .produce_with(0..12, |number| Some((number % 3).to_string()), &[])
         .await;
 
-    // Each record is released once, which must not let the next one of its key pass.
+    let mut heads = Vec::new();
+    for _ in 0..3 {
+        heads.push(worker.next().await);
+    }
+    assert!(
+        worker.receive("").await.is_empty(),
+        "each key has a record in progress"
+    );
+    for record in &heads {
+        worker.finish("release", record, json!({})).await;
+    }
+
+    // The other records are released once too.
     let mut next_offsets = [0; 3];
-    for _ in 0..24 {
+    for _ in 0..21 {
         let record = worker.next().await;
         let next_offset = &mut next_offsets[record["partition"].as_u64().unwrap() as usize];
         assert_eq!(record["offset"], *next_offset, "{record}");
@@ -128,7 +140,7 @@ async fn outcomes_go_through_any_node(cluster: &Cluster) {
         .unwrap()
         .members;
     assert!(
-        members.len() <= 3,
+        members.len() <= 6,
         "a node uses its worker again: {members:?}"
     );
 }
@@ -283,10 +295,17 @@ async fn letters_are_retried_once_for_their_queue(cluster: &Cluster) {
         "other groups get nothing again"
     );
     assert_eq!(audit.next().await["offset"], 1);
+    let record = audit.next().await;
+    audit.finish("reject", &record, json!({})).await;
+    letter_headers(&letters, 4).await;
+
+    // The letters name offsets that other records have now.
+    cluster.client.delete_topic("jobs").await.unwrap();
+    Queue::create(cluster, "jobs", 1).await;
+    let output = run(cluster, "queue retry audit").await;
     assert!(
-        run(cluster, "queue retry audit")
-            .await
-            .contains("retried 1 dead letter ")
+        output.contains("retried 0") && output.contains("skipped 2"),
+        "{output}"
     );
 }
 

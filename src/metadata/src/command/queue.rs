@@ -13,7 +13,7 @@ use crate::command::group::GroupClaim;
 use crate::image::committed_position::CommittedPosition;
 use crate::image::group::CommittedOffset;
 use crate::image::queue::{
-    DeferredStart, MAX_OPEN_RECORDS, OpenRecord, QueueCounts, QueueUpdateId, is_default,
+    DeferredStart, MAX_STORED_RECORDS, OpenRecord, QueueCounts, QueueUpdateId, is_default,
 };
 
 /// Stores where a queue starts in the topics of a worker that is about to join. Existing positions do not change.
@@ -153,7 +153,7 @@ impl OpenRecordChanges {
         changes
     }
 
-    /// Applies the changes. Returns `None` if they list or would leave more than [`MAX_OPEN_RECORDS`].
+    /// Applies the changes. Returns `None` if they list or would leave more than [`MAX_STORED_RECORDS`].
     pub(crate) fn apply(
         &self,
         mut open: OrdMap<Offset, OpenRecord>,
@@ -161,17 +161,17 @@ impl OpenRecordChanges {
         let offsets = |range: &Range<Offset>| (range.start.get()..range.end.get()).map(Offset::new);
 
         let mut removed = self.removed.iter().flat_map(offsets);
-        for offset in removed.by_ref().take(MAX_OPEN_RECORDS) {
+        for offset in removed.by_ref().take(MAX_STORED_RECORDS) {
             open.remove(&offset);
         }
         let mut changed = self
             .changed
             .iter()
             .flat_map(|(range, record)| offsets(range).map(|offset| (offset, *record)));
-        open.extend(changed.by_ref().take(MAX_OPEN_RECORDS));
+        open.extend(changed.by_ref().take(MAX_STORED_RECORDS));
 
         let is_complete = removed.next().is_none() && changed.next().is_none();
-        (is_complete && open.len() <= MAX_OPEN_RECORDS).then_some(open)
+        (is_complete && open.len() <= MAX_STORED_RECORDS).then_some(open)
     }
 }
 

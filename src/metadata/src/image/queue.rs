@@ -8,8 +8,12 @@ use quorate_types::{LeaderEpoch, Offset, RaftIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The maximum number of open records of a queue in one partition (Q11).
+/// The number of open records of a queue in one partition at which its leader stops reading (Q11).
 pub const MAX_OPEN_RECORDS: usize = 10_000;
+/// The maximum number of stored open records after a retry of dead letters (Q20).
+pub const MAX_OPEN_AFTER_RETRY: usize = 5_000;
+/// The maximum number of stored open records. A retry cannot see those that the leader has read but not stored.
+pub(crate) const MAX_STORED_RECORDS: usize = MAX_OPEN_RECORDS + MAX_OPEN_AFTER_RETRY;
 
 /// The hash of a record's key. Keys with the same hash are ordered together, which is harmless (Q7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

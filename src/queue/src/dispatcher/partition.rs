@@ -469,7 +469,7 @@ impl QueuePartition {
             for offset in offsets.map(Offset::new) {
                 if loaded.share.is_dead(offset)
                     && let Some(memory) = shared
-                        .session_memory
+                        .reason_memory
                         .try_acquire(self.memory.tenant(), bytes)
                 {
                     loaded

@@ -23,6 +23,8 @@ use crate::share::reads::BacklogLimits;
 const MAX_UNFINISHED_RECORDS: usize = 8_000_000;
 /// The memory for the sessions of workers and for the partitions that they fetch from, without records.
 const SESSION_MEMORY_BYTES: usize = 128 << 20;
+/// The memory for the reasons of dead records (Q19).
+const REASON_MEMORY_BYTES: usize = 16 << 20;
 /// How long dropped records are reported as a problem.
 const GIVEN_UP_MEMORY: Duration = Duration::from_secs(20 * 60);
 /// The maximum number of partitions for which dropped records are remembered.
@@ -90,6 +92,7 @@ pub(crate) struct SharedState {
     /// The queues that have state for each partition.
     pub(crate) queues_of: BTreeMap<TopicPartition, BTreeSet<GroupId>>,
     pub(crate) session_memory: SharedLimit,
+    pub(crate) reason_memory: SharedLimit,
     pub(crate) unfinished_records: SharedLimit,
     /// The timers of partitions, and without a partition those of reservations.
     pub(crate) timers: BTreeSet<(Duration, GroupId, Option<TopicPartition>)>,
@@ -122,6 +125,7 @@ impl SharedState {
             backlog_limits,
             queues_of: BTreeMap::new(),
             session_memory: SharedLimit::new(SESSION_MEMORY_BYTES),
+            reason_memory: SharedLimit::new(REASON_MEMORY_BYTES),
             unfinished_records: SharedLimit::new(MAX_UNFINISHED_RECORDS),
             timers: BTreeSet::new(),
             updates: VecDeque::new(),

@@ -37,6 +37,8 @@ pub(super) struct PooledOutcome {
 pub(super) enum PooledRequest {
     Receive(PooledReceive),
     Outcome(PooledOutcome),
+    /// The records of these deliveries have not reached the client.
+    Unsent(Vec<u64>),
 }
 
 pub(super) struct PooledWorker {

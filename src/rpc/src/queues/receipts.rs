@@ -194,6 +194,17 @@ impl WorkerPool for GrpcServices {
         }
     }
 
+    fn give_back(&self, receipts: &[Receipt]) {
+        let worker = receipts
+            .first()
+            .and_then(|first| self.pooled_workers().get(first.worker));
+        if let Some(worker) = worker {
+            let ids = receipts.iter().map(|receipt| receipt.delivery).collect();
+            // The channel has room, because no client knows these receipts yet. Otherwise the locks expire.
+            let _full = worker.requests.try_send(PooledRequest::Unsent(ids));
+        }
+    }
+
     async fn acknowledge(
         &self,
         caller: &Caller,

@@ -108,6 +108,9 @@ pub trait WorkerPool: Send + Sync {
         request: ReceiveRequest,
     ) -> Result<Vec<ReceivedRecord>, ErrorInfo>;
 
+    /// Gives back the records of one [`Self::receive`] that could not be sent. That does not count as a delivery.
+    fn give_back(&self, receipts: &[Receipt]);
+
     /// Reports an outcome, and returns the receipts for which it is not known to be stored. Their error is
     /// `INVALID_RECORD_STATE` if it had no effect, because the receipt is stale or belongs to another principal.
     ///

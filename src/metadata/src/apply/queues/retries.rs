@@ -9,7 +9,7 @@ use crate::command::Outcome;
 use crate::command::queue::RetryDeadLetters;
 use crate::image::MetadataImage;
 use crate::image::group::{CommittedOffset, Group};
-use crate::image::queue::{MAX_OPEN_RECORDS, OpenRecord};
+use crate::image::queue::{MAX_OPEN_AFTER_RETRY, OpenRecord};
 
 impl MetadataImage {
     /// The offset in a partition of a dead-letter topic below which a queue's letters have been retried.
@@ -86,7 +86,7 @@ fn reopen(committed: &mut CommittedOffset, records: &[Offset]) -> Result<(), Err
             state.open.insert(offset, record);
         }
     }
-    if state.open.len() > MAX_OPEN_RECORDS {
+    if state.open.len() > MAX_OPEN_AFTER_RETRY {
         return Err(ErrorCode::GroupMaxSizeReached);
     }
 

@@ -9,9 +9,9 @@ use crate::limits::stored_size::committed_offset_bytes;
 use crate::test_cluster::{Cluster, P0, TOPIC, create};
 use crate::{
     AlterGroup, Command, DeadCause, ExpiredRecords, ExpiryReport, GroupClaim, KeyHash,
-    MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges, Outcome, PartitionStart,
-    QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId, RetryDeadLetters, StartQueue,
-    Tenant, TopicStart,
+    MAX_OPEN_AFTER_RETRY, MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges, Outcome,
+    PartitionStart, QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId,
+    RetryDeadLetters, StartQueue, Tenant, TopicStart,
 };
 
 /// An update from the current leader of [`P0`] that leaves these records open.
@@ -146,12 +146,16 @@ fn a_retry_opens_records_once_and_does_not_conflict_with_the_leaders_update() {
     assert_eq!(restored, cluster.image);
 
     advance(&mut cluster, 20_000, &[]);
-    for refused in [retry(0, vec![2]), retry(3, (0..20_000).collect())] {
+    for refused in [retry(0, vec![2]), retry(3, (0..5_001).collect())] {
         assert!(matches!(cluster.run(refused), Outcome::Refused(_)));
         assert!(open(&cluster).is_empty());
     }
     assert_eq!(cluster.run(retry(3, vec![2])), Outcome::Done);
     assert_eq!(open(&cluster), [(2, 2)]);
+
+    // The leader had a full backlog that it had not stored.
+    let backlog: Vec<_> = [2].into_iter().chain(20_000..30_000).collect();
+    assert_eq!(advance(&mut cluster, 30_000, &backlog), None);
 }
 
 #[test]
@@ -240,7 +244,7 @@ fn an_invalid_update_changes_nothing() {
     let invalid = Some(ErrorCode::InvalidRequest);
     assert_eq!(advance(&mut cluster, 5, &[5]), invalid);
 
-    let too_many: Vec<_> = (0..=MAX_OPEN_RECORDS as u64).collect();
+    let too_many: Vec<_> = (0..=(MAX_OPEN_RECORDS + MAX_OPEN_AFTER_RETRY) as u64).collect();
     assert_eq!(advance(&mut cluster, u64::MAX, &too_many), invalid);
 
     let mut endless = update(&cluster.image, 5, &[]);

@@ -123,6 +123,8 @@ impl SharePartition {
             return;
         }
 
+        // The next update removes the records that are not opened here.
+        self.has_outcomes = true;
         for (&offset, &record) in &state.open {
             if record.retry <= known_retries {
                 continue;

@@ -114,6 +114,7 @@ impl PooledCall<'_> {
                 Some(request) = requests.recv(), if self.deferred.is_none() => match request {
                     PooledRequest::Receive(receive) => self.on_receive(receive),
                     PooledRequest::Outcome(outcome) => self.deferred = Some(outcome),
+                    PooledRequest::Unsent(ids) => self.give_back(ids),
                 },
                 () = sleep_until(self.deadline), if has_deadline => {
                     if self.receive.is_some() {
@@ -164,15 +165,19 @@ impl PooledCall<'_> {
         self.return_if_idle();
 
         if receive.is_none_or(|receive| receive.reply.send(Ok(deliveries)).is_err()) {
-            for id in ids {
-                if let Some(held) = self.call.in_flight.remove(id)
-                    && let Some(session) = held.session
-                {
-                    self.call.give_back(session, vec![held.record]);
-                }
-            }
-            self.return_if_idle();
+            self.give_back(ids);
         }
+    }
+
+    fn give_back(&mut self, ids: Vec<u64>) {
+        for id in ids {
+            if let Some(held) = self.call.in_flight.remove(id)
+                && let Some(session) = held.session
+            {
+                self.call.give_back(session, vec![held.record]);
+            }
+        }
+        self.return_if_idle();
     }
 
     /// Call this before responding, so that the client's next request finds the worker in the pool.
