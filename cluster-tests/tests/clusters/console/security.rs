@@ -457,6 +457,11 @@ async fn users_acls_and_quotas_are_administered_in_a_browser() {
     browser
         .wait_until("document.querySelector('[name=user]')?.value == 'operator'")
         .await;
+    let quota = [("client-id", "a  b"), ("request-percentage", "1")];
+    submit(browser, "limit-client", &quota, "Preview").await;
+    browser
+        .wait_for_text("--user operator --client-id 'a  b'")
+        .await;
     browser.click("Security").await;
 
     browser.click("Remove: user alice").await;

@@ -71,6 +71,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /do/produce value=1&value_schema=other", false),
         ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),
         ("POST /do/alter-group group={group}&setting=consumer.session.timeout.ms&from=60000&to=70000", group(AlterConfigs)),
+        ("POST /do/retry-dead-letters group={group}", group(Read)),
         ("POST /do/reset-offsets group=rights-{topic}&to=earliest", topic(Read) && group(Read)),
         ("POST /do/delete-records confirm={topic}&to=latest", topic(Delete)),
         ("POST /do/add-partitions from=1&to=2", topic(Alter)),
