@@ -240,6 +240,11 @@ async fn letters_are_retried_once_for_their_queue(cluster: &Cluster) {
         Queue::new(cluster, name).configure(&[LONG_LOCKS]).await;
     }
     assert!(run(cluster, "queue list").await.contains("audit"));
+    let output = run(cluster, "queue create jobs --topic jobs").await;
+    assert!(
+        output.contains("1 attempt,") && output.contains("letter in letters"),
+        "{output}"
+    );
 
     let mut audit = HttpWorker::new(cluster, "audit", "jobs");
     let mut worker = HttpWorker::new(cluster, "jobs", "jobs");

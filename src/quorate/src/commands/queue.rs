@@ -19,7 +19,14 @@ use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, counted};
 
+const DEFAULT_ATTEMPTS: u32 = 5;
+const DEFAULT_BACKOFF: Duration = Duration::from_secs(2);
 const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(60);
+
+const ATTEMPTS: &str = "share.delivery.count.limit";
+const BACKOFF: &str = "share.release.backoff.ms";
+const MAX_BACKOFF: &str = "share.release.backoff.max.ms";
+const LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
 pub(crate) async fn run(global: &Global, command: QueueCommand) -> Outcome {
     match command {
@@ -36,9 +43,33 @@ pub(crate) async fn run(global: &Global, command: QueueCommand) -> Outcome {
 async fn create(global: &Global, args: CreateQueueArgs) -> Outcome {
     let queue = &args.queue;
     let what = format!("queue {queue} was not created");
-    let letters = args
-        .dead_letter_topic
-        .unwrap_or_else(|| format!("{queue}-dead-letters"));
+    let client = client(global)?;
+    let not_created = |error: ClientError| client_failure(what.clone(), &error);
+
+    // An existing queue keeps what no flag changes. With another dead-letter topic, its letters could no longer be retried.
+    let current = client.group_settings(queue).await.map_err(not_created)?;
+    let own_settings = current.settings.into_iter().filter(|it| it.is_set);
+    let current: BTreeMap<_, _> = own_settings.map(|it| (it.name, it.value)).collect();
+    let duration = |name: &str| current.get(name)?.parse().ok().map(Duration::from_millis);
+    let attempts = args
+        .attempts
+        .or_else(|| current.get(ATTEMPTS)?.parse().ok());
+    let attempts = attempts.unwrap_or(DEFAULT_ATTEMPTS);
+    let backoff = args.backoff.or_else(|| duration(BACKOFF));
+    let backoff = backoff.unwrap_or(DEFAULT_BACKOFF);
+    let max_backoff = args
+        .max_backoff
+        .unwrap_or_else(|| backoff.max(duration(MAX_BACKOFF).unwrap_or(DEFAULT_MAX_BACKOFF)));
+    let letters = match (args.dead_letter_topic, current.get(LETTER_TOPIC)) {
+        (Some(topic), _) => topic,
+        (None, Some(topic)) if !topic.is_empty() => topic.clone(),
+        (None, _) => format!("{queue}-dead-letters"),
+    };
+
+    if args.topic.contains(&letters) {
+        let why = format!("{letters} cannot be both its topic and its dead-letter topic");
+        return Err(Failure::usage(what, why));
+    }
     if let Err(error) = TopicName::new(&letters) {
         let failure = Failure::usage(
             what,
@@ -46,18 +77,13 @@ async fn create(global: &Global, args: CreateQueueArgs) -> Outcome {
         );
         return Err(failure.hint("choose a name with --dead-letter-topic"));
     }
-    let max_backoff = args
-        .max_backoff
-        .unwrap_or(args.backoff.max(DEFAULT_MAX_BACKOFF));
-    if max_backoff < args.backoff {
+    if max_backoff < backoff {
         return Err(Failure::usage(
             what,
             "--max-backoff is shorter than --backoff",
         ));
     }
 
-    let client = client(global)?;
-    let not_created = |error: ClientError| client_failure(what.clone(), &error);
     for topic in &args.topic {
         client.topic(topic).await.map_err(not_created)?;
     }
@@ -77,17 +103,11 @@ async fn create(global: &Global, args: CreateQueueArgs) -> Outcome {
         .await
         .map_err(incomplete)?;
     let settings = [
-        ("share.delivery.count.limit", args.attempts.to_string()),
+        (ATTEMPTS, attempts.to_string()),
         ("share.release.backoff.mode", "exponential".to_owned()),
-        (
-            "share.release.backoff.ms",
-            args.backoff.as_millis().to_string(),
-        ),
-        (
-            "share.release.backoff.max.ms",
-            max_backoff.as_millis().to_string(),
-        ),
-        ("errors.deadletterqueue.topic.name", letters.clone()),
+        (BACKOFF, backoff.as_millis().to_string()),
+        (MAX_BACKOFF, max_backoff.as_millis().to_string()),
+        (LETTER_TOPIC, letters.clone()),
         (
             "errors.deadletterqueue.copy.record.enable",
             "true".to_owned(),
@@ -106,11 +126,19 @@ async fn create(global: &Global, args: CreateQueueArgs) -> Outcome {
         );
     }
     output::line(format!(
-        "created queue {queue} on {}: a record gets {}, with waits from {} to {}, and then a dead letter in {letters}",
+        "set up queue {queue} on {}: a record gets {}, with waits from {} to {}, and then a dead letter in {letters}",
         output::list(&args.topic),
-        counted(args.attempts.into(), "attempt", "attempts"),
-        format_duration(args.backoff),
+        counted(attempts.into(), "attempt", "attempts"),
+        format_duration(backoff),
         format_duration(max_backoff),
+    ))?;
+    let start = match args.from {
+        Some(QueueStartArg::Beginning) => "at the first record",
+        Some(QueueStartArg::End) => "after the last record",
+        None => "at share.auto.offset.reset, by default after the last record",
+    };
+    output::line(format!(
+        "A new queue starts {start}. An existing one keeps its positions, which `quorate group reset-offsets` changes."
     ))
 }
 

@@ -49,7 +49,7 @@ pub enum QueueStartArg {
 #[command(after_help = "Examples:\n  \
     quorate queue create mailers --topic jobs\n  \
     quorate queue create billing --topic orders --attempts 10 --backoff 30s --max-backoff 1h --key-order\n\n\
-    If the queue exists, it keeps its positions and gets these settings. Use `quorate group` to \
+    If the queue exists, it keeps its positions, and the settings for which you give no flag. Use `quorate group` to \
     change other settings, and to reset or delete a queue.")]
 pub struct CreateQueueArgs {
     /// Name of the queue
@@ -63,13 +63,13 @@ pub struct CreateQueueArgs {
     #[arg(long, value_name = "WHERE")]
     pub from: Option<QueueStartArg>,
 
-    /// Number of failed deliveries after which a record is given up
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
-    pub attempts: u32,
+    /// Number of failed deliveries after which a record is given up [default: 5]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+    pub attempts: Option<u32>,
 
-    /// Wait after a record's first failed delivery, which doubles with each further one
-    #[arg(long, default_value = "2s", value_parser = parse_duration, value_name = "TIME")]
-    pub backoff: Duration,
+    /// Wait after a record's first failed delivery, which doubles with each further one [default: 2s]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    pub backoff: Option<Duration>,
 
     /// Longest wait between two deliveries [default: 1m, or --backoff if that is longer]
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
