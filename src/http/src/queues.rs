@@ -27,6 +27,7 @@ use crate::reads::encoding::ValueEncoding;
 use crate::reads::selection::{Selection, SkippedRecords};
 use crate::reads::{MAX_WAIT_MS, with_memory};
 use crate::state::HttpApi;
+use crate::topics::find_topic;
 
 /// The maximum number of records in a response, and of receipts in a request.
 const MAX_RECORDS: usize = 100;
@@ -105,6 +106,11 @@ pub(crate) async fn receive(
         return Err(Problem::invalid(
             "specify the topics to work on, as in ?topic=jobs",
         ));
+    }
+
+    // A worker would wait for such a topic, so a misspelled name would look like an empty queue.
+    for topic in &request.topics {
+        find_topic(caller, Operation::Read, topic).await?;
     }
 
     let receiving = api.workers.receive(caller, request);

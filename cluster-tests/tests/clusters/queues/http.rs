@@ -188,6 +188,10 @@ async fn bad_requests_change_nothing(cluster: &Cluster) {
             .problem(400);
     }
     worker
+        .send(HttpRequest::receive("bad", "topic=misspelled"))
+        .await
+        .problem(404);
+    worker
         .send(HttpRequest::get("/v1/queues/bad/receive?topic=bad"))
         .await
         .problem(405);
