@@ -44,7 +44,7 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
         ),
         ClientError::Connection(why) | ClientError::Unreachable(why) if why.contains("TLS: ") => {
             failure.hint("inspect the certificates in --tls-dir (or QUORATE_TLS_DIR) with `quorate cert \
-                 show`; for a cluster without TLS, set it to ''")
+                 show`; for a cluster without TLS, set it to '' and leave out --user")
         }
         // A node may be running and still not respond, for example while it waits for a quorum.
         ClientError::Connection(_) => failure.hint(

@@ -91,11 +91,21 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
 /// Creates the topics one by one, and stops at the first that fails.
 async fn create(global: &Global, args: CreateArgs) -> Outcome {
     refuse_duplicates("no topic was created", "topic", &args.names)?;
+    if let [name, number] = &args.names[..]
+        && name.parse::<u32>().is_err()
+        && number.parse::<u32>().is_ok()
+    {
+        let why = format!("{number} would be the name of a second topic");
+        let hint = format!(
+            "for {number} partitions, run `quorate topic create {name} --partitions {number}`"
+        );
+        return Err(Failure::usage("no topic was created", why).hint(hint));
+    }
     let client = client(global)?;
     let replicas = args.replication_factor.unwrap_or(0);
 
     let mut objects = Vec::new();
-    for name in &args.names {
+    for (index, name) in args.names.iter().enumerate() {
         let config = args.config.iter().cloned().collect();
         match client
             .create_topic(name, args.partitions, replicas, config)
@@ -124,10 +134,11 @@ async fn create(global: &Global, args: CreateArgs) -> Outcome {
                 ));
             }
             Err(error) => {
-                return Err(client_failure(
-                    format!("topic {name} was not created"),
-                    &error,
-                ));
+                let what = match &args.names[index + 1..] {
+                    [] => format!("topic {name} was not created"),
+                    _ => format!("topic {name} and those after it were not created"),
+                };
+                return Err(client_failure(what, &error));
             }
         }
     }
@@ -283,6 +294,19 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
     let name = args.name;
     let what = format!("topic {name} was not altered");
     if let Some(factor) = args.replication_factor {
+        // The change itself explains why a topic cannot be described.
+        if factor > 1
+            && let Ok(topic) = client(global)?.describe_topic(&name).await
+            && topic
+                .config
+                .get("min.insync.replicas")
+                .is_some_and(|value| value == "1")
+        {
+            output::notice(format!(
+                "warning: topic {name} has min.insync.replicas=1, so one replica can still acknowledge a write alone; \
+                 when the new replicas are in sync, run `quorate topic alter {name} --unset min.insync.replicas`"
+            ));
+        }
         return crate::commands::partition::reassign::set_factor(
             global,
             name,
