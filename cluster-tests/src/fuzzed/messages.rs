@@ -42,7 +42,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         DescribeProtectionRequest, UploadRecordsRequest, Protection, UploadMetadataRequest, UploadMetadataResponse,
         RecoverPartitionRequest, RecoverPartitionResponse,
         SubscribeRequest, SubscribeResponse, HeartbeatRequest, HeartbeatResponse,
-        WorkRequest, WorkResponse,
+        WorkRequest, WorkResponse, CreateQueueRequest, CreateQueueResponse, RetryDeadLettersRequest, RetryDeadLettersResponse,
         CommitOffsetsRequest, CommitOffsetsResponse, FetchOffsetsRequest, FetchOffsetsResponse,
         ListGroupsRequest, ListGroupsResponse, DescribeGroupRequest, DescribeGroupResponse,
         DeleteGroupRequest, DeleteGroupResponse, DescribeGroupSettingsRequest, AlterGroupSettingsRequest, GroupSettings,
@@ -66,7 +66,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         CopyRequest, CopyResponse, FetchSnapshotRequest, FetchSnapshotReply,
         WorkerSessionRequest, WorkerSessionResponse, DescribeQueueRequest, DescribeQueueResponse,
         ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest, WaitForRecordsResponse,
-        LinkMessage,
+        LinkMessage, AcknowledgeReceiptsRequest, AcknowledgeReceiptsResponse,
     }
 };
 
