@@ -51,6 +51,7 @@ def usage_of(binary, subcommand):
     text = subprocess.run([binary, *subcommand, "--help"], check=True, stdout=subprocess.PIPE, text=True).stdout
     sections = "".join(re.findall(r"^[\w ]*[Cc]ommands:\n((?: .*\n)+)", text, re.MULTILINE))
     subcommands = set(re.findall(r"^  ([a-z][\w-]*)", sections, re.MULTILINE))
+    subcommands.update(re.findall(r"\[alias:\s+([\w-]+)\]", sections))
     flags = {}
     for short, long, value in re.findall(r"^(?:  (-\w), | {6}|  )(--[\w.-]+)( <)?", text, re.MULTILINE):
         flags[long] = flags[short] = bool(value)
