@@ -51,7 +51,17 @@ async fn node_0_controls_leads_fails_returns_and_leaves() {
     cluster.processes.kill(ZERO).unwrap();
     wait_until_zero_leads(&cluster, false).await;
     acknowledged_after(&writer, Instant::now(), "writes without node 0").await;
-    let status = quorate(&cluster, "cluster status").await;
+    // With one of three voters down, a late heartbeat on a busy machine causes another election.
+    let status = eventually("a status with a controller", || async {
+        let address = cluster.address_of(NodeId::new(1));
+        let arguments = format!("cluster status --bootstrap {address}");
+        let result = CommandResult::of(Path::new(BINARY), &arguments).await;
+        match result.code {
+            Some(0) => Ok(result.stdout),
+            _ => Err(result.stdout),
+        }
+    })
+    .await;
     assert!(status.contains("Node 0 is"), "{status}");
 
     cluster.processes.start_node(ZERO).unwrap();

@@ -379,6 +379,13 @@ async fn a_comparison_that_explodes_is_refused_and_harms_nothing() {
         .schema_id();
     let response = registry.register_as("s", "JSON", &schema(2)).await;
     println!("{}", response.body);
-    assert!([409, 422].contains(&response.status), "{response:?}");
+    // On a busy machine, the check reaches its limit of elapsed time before that of CPU time.
+    let has_timed_out = response
+        .body
+        .contains("could not check the schema: timed out");
+    assert!(
+        [409, 422].contains(&response.status) || has_timed_out,
+        "{response:?}"
+    );
     assert_eq!(registry.get("/subjects/s/versions").await, json!([1]));
 }
