@@ -102,7 +102,7 @@ impl World {
             Err(ProduceError::OffsetBeyondEnd { end, .. }) => {
                 request.reported_end = Some(ReportedEnd::Refused(end.get()));
             }
-            // The producer cannot read, so it names a higher offset until it is told where the log ends.
+            // The simulated producer does not read, so it tries higher offsets until an error reports the log end.
             Err(ProduceError::OffsetTooOld { since }) => {
                 request.reported_end = Some(ReportedEnd::Refused(since.get() + 1_000));
             }
