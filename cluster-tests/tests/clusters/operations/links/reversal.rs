@@ -10,6 +10,7 @@ use quorate_client::{
     Client, ClientError, GroupEvent, GroupOptions, ProducerRecord, StartPosition,
     TransactionOptions,
 };
+use quorate_types::{Offset, PartitionId};
 use quorate_workload::{Writer, WriterOptions, read_all};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -139,13 +140,21 @@ async fn a_reversal_names_the_groups_whose_settings_differ() {
     create_topic(&east, "jobs", 1, &[]).await;
     create_link(&west, &east, "").await;
     sync(&west).await;
-    for (cluster, group) in [(&east, "mailers"), (&east, "same"), (&west, "same")] {
+    let groups = [
+        (&east, "mailers"),
+        (&west, "printers"),
+        (&east, "same"),
+        (&west, "same"),
+    ];
+    for (cluster, group) in groups {
         let command = format!("group alter {group} --config share.key.order=true");
         quorate(cluster, &command).await.success();
     }
 
     let reversal = quorate(&west, &reverse_command(&east)).await;
-    assert!(reversal.stderr.contains("group mailers,"), "{reversal:?}");
+    let is_named = |group| reversal.stderr.contains(group);
+    assert!(is_named("mailers") && is_named("printers"), "{reversal:?}");
+    assert!(!is_named("same"), "{reversal:?}");
     reversal.success();
 }
 
@@ -178,6 +187,28 @@ async fn a_reversal_is_refused_while_a_group_is_not_copied() {
     let command = format!("{command} --ignore-groups");
     quorate(&west, &command).await.success();
     assert_committed(&west, "billing", 2).await;
+}
+
+#[tokio::test]
+async fn a_reversal_says_what_to_do_about_an_offset_below_the_log_start() {
+    let (east, west) = tokio::join!(start(1), start(1));
+    create_topic(&east, "orders", 1, &[]).await;
+    write(&east.client, "orders", 0..10, Ending::Commit).await;
+    commit(&east, "billing", "orders", 2).await;
+    let start = Some(Offset::new(5));
+    let deletion = east
+        .client
+        .delete_records("orders", PartitionId::ZERO, start);
+    deletion.await.unwrap();
+    create_link(&west, &east, "").await;
+    sync(&west).await;
+
+    let command = reverse_command(&east);
+    assert_fails(&west, &command, "reset").await;
+
+    commit(&east, "billing", "orders", 5).await;
+    quorate(&west, &command).await.success();
+    assert_committed(&west, "billing", 5).await;
 }
 
 /// Copies `input` to `output` in transactions that also commit the group's offsets.

@@ -127,4 +127,8 @@ async fn a_link_copies_schemas_through_a_reversal_and_a_disaster() {
     let nodes = joined(&west.processes.addresses());
     let reverse = format!("link reverse dr --source-cluster {nodes}");
     assert_fails(&east, &reverse, "imported").await;
+
+    // An opposite link that the operator has created does not copy schemas either.
+    create_link(&west, &east, "").await;
+    assert_fails(&east, &reverse, "imported").await;
 }

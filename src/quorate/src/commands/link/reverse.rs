@@ -8,7 +8,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, Detail, Method, RegistryClient};
+use quorate_client::{Client, ClientError, Detail, Method, RegistryClient, RegistryError};
 use quorate_proto::v1;
 use quorate_types::{Endpoint, ErrorCode, RegistryMode};
 use serde_json::{Value, json};
@@ -40,6 +40,8 @@ const FIRST_ROUND_MS: u32 = 5_000;
 const GROUPS_PER_REQUEST: usize = 1_000;
 /// The soft-deleted subject that a finished import leaves in a registry (LK-18).
 const IMPORT_MARKER: &str = "_quorate-skipped-ids";
+const UNCOPIED_SCHEMAS: &str =
+    "this cluster has imported schemas, but none would be copied in the new direction";
 
 /// One run of the command.
 struct Reversal<'a> {
@@ -112,10 +114,10 @@ pub(super) async fn run(global: &Global, standby: &Client, args: ReverseArgs) ->
 
     let clusters = reversal.observe().await.map_err(|error| error.failure)?;
     let first_step = reversal.plan(&clusters)?;
-    reversal.require_registry(&clusters).await?;
     if first_step == Step::Done {
         output::notice("nothing to do: the link already copies from this cluster");
     } else {
+        reversal.require_registry(&clusters).await?;
         reversal.confirm(&clusters).await?;
     }
 
@@ -166,7 +168,7 @@ impl Reversal<'_> {
             .map_err(|obstacle| Failure::new(self.headline(), obstacle.why).hint(obstacle.hint))
     }
 
-    /// Warns of the source's groups that have other settings here, because a link does not copy those.
+    /// Warns of groups whose settings differ between the clusters, because a link does not copy those.
     async fn warn_of_group_settings(&self) {
         let Ok(source_groups) = self.source.list_group_settings().await else {
             return;
@@ -175,15 +177,19 @@ impl Reversal<'_> {
             return;
         };
 
-        let names: Vec<&str> = source_groups
+        let mut names: Vec<&str> = source_groups
             .iter()
-            .filter(|group| !standby_groups.contains(group))
+            .chain(&standby_groups)
+            .filter(|group| !source_groups.contains(group) || !standby_groups.contains(group))
             .map(|group| group.group.as_str())
             .collect();
+        names.sort_unstable();
+        names.dedup();
+
         if !names.is_empty() {
             output::notice(format!(
-                "warning: the source has other settings for {}, such as key order or dead letters, and a link does not copy \
-                 them. See `quorate group settings {}`, and set them here with `quorate group alter`.",
+                "warning: the clusters have different settings for {}, such as key order or dead letters, and a link does not \
+                 copy them. Compare `quorate group settings` here and with `{}`, and make them equal with `quorate group alter`.",
                 name_all("group", &names),
                 self.source_flags,
             ));
@@ -355,46 +361,42 @@ impl Reversal<'_> {
         self.args.registry.as_deref().filter(|url| *url != "none")
     }
 
-    /// Refuses to create the new link without a choice of `--registry` if the old one imports schemas, or may have.
+    /// Requires a choice of `--registry` if the old link imports schemas or has done so, unless the new one already does.
     async fn require_registry(&self, clusters: &Clusters) -> Outcome {
-        let has_new_link = find_link(&clusters.source, &self.progress.new_link).is_some();
-        if has_new_link || self.args.registry.is_some() {
+        let new_link = find_link(&clusters.source, &self.progress.new_link);
+        if self.args.registry.is_some() || new_link.is_some_and(has_registry) {
             return Ok(());
         }
 
-        let is_importing = find_link(&clusters.standby, &self.progress.old_link)
-            .and_then(|link| link.settings.as_ref())
-            .is_some_and(|settings| settings.registry.is_some());
-        if !is_importing && !self.has_finished_import().await {
-            return Ok(());
-        }
-
-        let why =
-            "this cluster has imported schemas, but none would be copied in the new direction";
-        Err(Failure::new(self.headline(), why).hint(
-            "add --registry with the URL of this cluster's client port, or `--registry none` to copy no schemas",
-        ))
+        let hint = "add --registry with the URL of this cluster's client port, or `--registry none` to copy no schemas";
+        let old_link = find_link(&clusters.standby, &self.progress.old_link);
+        let why = if old_link.is_some_and(has_registry) {
+            UNCOPIED_SCHEMAS.to_owned()
+        } else {
+            match self.has_finished_import().await {
+                Ok(false) => return Ok(()),
+                Ok(true) => UNCOPIED_SCHEMAS.to_owned(),
+                Err(error) => {
+                    format!("could not check whether this cluster has imported schemas: {error}")
+                }
+            }
+        };
+        Err(Failure::new(self.headline(), why).hint(hint))
     }
 
     /// A promotion removes the URL from the link, so afterward only the registry shows that it has been imported.
-    async fn has_finished_import(&self) -> bool {
+    async fn has_finished_import(&self) -> Result<bool, RegistryError> {
         let registry = RegistryClient::for_cluster(self.standby);
-        let result = registry
+        let subjects = registry
             .request_json(Method::GET, "/subjects?deleted=true", None)
-            .await;
-        let Ok(Value::Array(subjects)) = result else {
-            return false;
-        };
-        subjects.contains(&Value::from(IMPORT_MARKER))
+            .await?;
+        Ok(subjects
+            .as_array()
+            .is_some_and(|subjects| subjects.contains(&Value::from(IMPORT_MARKER))))
     }
 
     /// Warns if this cluster's schemas will not reach the source.
     fn warn_of_uncopied_schemas(&self, clusters: &Clusters) {
-        let has_registry = |link: &v1::LinkDescription| {
-            link.settings
-                .as_ref()
-                .is_some_and(|settings| settings.registry.is_some())
-        };
         let old_link = find_link(&clusters.standby, &self.progress.old_link);
         let new_link = find_link(&clusters.source, &self.progress.new_link);
         let has_flag = self.registry_url().is_some();
@@ -453,6 +455,7 @@ impl Reversal<'_> {
         }
 
         let mut problems = Vec::new();
+        let mut remedies = BTreeSet::new();
         for group in groups {
             let Some(obstacle) = group_obstacle(group) else {
                 continue;
@@ -465,14 +468,17 @@ impl Reversal<'_> {
                     .any(|offset| topics.contains(offset.topic.as_str()))
             }) {
                 problems.push(format!("{}: {obstacle}", group.group));
+                remedies.insert(group_remedy(group.state()));
             }
         }
 
         let Some(why) = section("these groups are not ready to move", problems) else {
             return Ok(());
         };
-        let hint = "if a group has been used here but now runs at the source, delete it here with `quorate group delete`, so \
-                    that the link copies it again; if the groups already run here or are not needed, add --ignore-groups";
+        let remedies = Vec::from_iter(remedies).join("; ");
+        let hint = format!(
+            "{remedies}; if the groups already run here or are not needed, add --ignore-groups"
+        );
         Err(StepFailure {
             failure: Failure::new(self.headline(), why).hint(hint),
             is_transient: false,
@@ -696,6 +702,26 @@ impl Reversal<'_> {
             "uncopied": uncopied,
             "command": self.save_command(conflict),
         })
+    }
+}
+
+fn has_registry(link: &v1::LinkDescription) -> bool {
+    link.settings
+        .as_ref()
+        .is_some_and(|settings| settings.registry.is_some())
+}
+
+/// What the operator can do about a group that is not ready to move.
+fn group_remedy(state: v1::LinkGroupState) -> &'static str {
+    match state {
+        v1::LinkGroupState::UsedHere | v1::LinkGroupState::UsedInBoth => {
+            "if a group has been used here but now runs at the source, delete it here with `quorate group delete`, so that \
+             the link copies it again"
+        }
+        _ => {
+            "if the cause is temporary, such as an open transaction, repeat the command; if an offset is below the log start, \
+             reset it at the source"
+        }
     }
 }
 
