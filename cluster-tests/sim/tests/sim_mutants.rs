@@ -1,10 +1,17 @@
 //! Shows that the simulator's checkers work: each injected bug is found within a bounded number of seeds.
 //!
 //! The bugs that take thousands of seeds are ignored by default. `-- --ignored` runs them.
+//!
+//! A test first tries the seed in `mutant-seeds.txt`, and searches only if that no longer finds the bug. The file therefore
+//! affects how long the tests take, but not whether they pass. With `RECORD_SEEDS=1`, each search updates it.
 
 #[cfg(not(debug_assertions))]
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
+use std::collections::BTreeMap;
+use std::fs;
+
+use parking_lot::Mutex;
 use quorate_sim::{
     TraceMode, first_failure, journal_seeds, link_seeds, link_seeds_with_forced_promotions,
     queue_seeds, queue_seeds_with_crashes, queue_seeds_with_remote_logs, run, schema_seeds,
@@ -31,11 +38,59 @@ const MAX_REMOTE_SEEDS: usize = 1_000;
 /// The limit for bugs in the schema registry.
 const MAX_SCHEMA_SEEDS: usize = 100;
 
-/// Runs seeds until one finds the bug, and prints it.
-fn assert_is_found(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
-    match first_failure(Some(bug), seeds.take(MAX_SEEDS)) {
+/// Each line has the name of a test and a seed that has found its bug.
+const SEED_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/mutant-seeds.txt");
+static SEED_FILE_LOCK: Mutex<()> = Mutex::new(());
+
+fn read_seeds() -> BTreeMap<String, u64> {
+    let text = fs::read_to_string(SEED_FILE).expect("the file is in the repository");
+    let parse = |line: &str| {
+        let (test, seed) = line.split_once(' ')?;
+        Some((test.to_owned(), seed.parse().ok()?))
+    };
+    text.lines().filter_map(parse).collect()
+}
+
+fn recorded_seed(test: &str) -> Option<u64> {
+    let _guard = SEED_FILE_LOCK.lock();
+    read_seeds().get(test).copied()
+}
+
+fn record_seed(test: &str, seed: u64) {
+    let _guard = SEED_FILE_LOCK.lock();
+    let mut seeds = read_seeds();
+    seeds.insert(test.to_owned(), seed);
+
+    let lines = seeds.iter().map(|(test, seed)| format!("{test} {seed}\n"));
+    fs::write(SEED_FILE, String::from_iter(lines)).expect("the file is writable");
+}
+
+/// Asserts that one of the first [`MAX_SEEDS`] of these ascending seeds finds the bug.
+fn assert_is_found(test: &str, bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
+    let mut seeds = seeds.take(MAX_SEEDS).peekable();
+    let mut first_seeds = Vec::new();
+
+    if let Some(recorded_seed) = recorded_seed(test) {
+        while let Some(seed) = seeds.next_if(|seed| *seed <= recorded_seed) {
+            first_seeds.push(seed);
+        }
+        // A seed counts only if the search would reach it.
+        if first_seeds.last() == Some(&recorded_seed) {
+            let run = run(Some(bug), recorded_seed, TraceMode::HashOnly);
+            if let Some((_, violation)) = run.violation {
+                println!("{bug:?}: seed {recorded_seed}: {violation}");
+                return;
+            }
+        }
+    }
+
+    let failure = match first_failure(Some(bug), first_seeds.into_iter().chain(seeds)) {
         Ok(totals) => panic!("{bug:?} is not found: {totals}"),
-        Err(failure) => println!("{bug:?}: seed {}: {}", failure.seed, failure.violation),
+        Err(failure) => failure,
+    };
+    println!("{bug:?}: seed {}: {}", failure.seed, failure.violation);
+    if std::env::var_os("RECORD_SEEDS").is_some() {
+        record_seed(test, failure.seed);
     }
 }
 
@@ -46,7 +101,7 @@ macro_rules! mutants {
             #[test]
             $(#[$attribute])*
             fn $test() {
-                assert_is_found(Bug::$bug, $seeds);
+                assert_is_found(stringify!($test), Bug::$bug, $seeds);
             }
         )*)*
 
@@ -62,6 +117,7 @@ macro_rules! mutants {
 #[test]
 fn a_wrong_clock_that_expires_remote_objects() {
     assert_is_found(
+        "a_wrong_clock_that_expires_remote_objects",
         Bug::ClocksOfLiveBrokers,
         with_wrong_clock(seeds_with_remote_logs()),
     );
