@@ -156,7 +156,8 @@ start_job() {
 
 # when_idle COMMAND...: marks a step that only computes. It runs beside the later steps, on the CPU time that they leave unused.
 when_idle() {
-    chrt --idle 0 "$@"
+    chrt --idle --pid 0 "$BASHPID"
+    "$@"
 }
 
 start_step() {
