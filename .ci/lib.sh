@@ -120,6 +120,37 @@ build_binary_under_test() {
     fi
 }
 
+# Prints VERSION COMMIT for each release, oldest first.
+releases() {
+    grep --invert-match '^#' cluster-tests/golden/releases.txt
+}
+
+last_release() {
+    releases | tail -n 1 | cut -d ' ' -f 2
+}
+
+# extract_revision REVISION DIRECTORY: replaces the directory with the files of this Git revision.
+extract_revision() {
+    git rev-parse --quiet --verify "$1^{commit}" >/dev/null ||
+        fail "$1 is not a Git revision of this clone. If it is shallow, run git fetch --unshallow"
+    rm -rf "$2"
+    mkdir -p "$2"
+    # Cargo detects changes by modification time, so the extracted files need the current time.
+    git archive "$1" | tar --extract --touch --directory "$2"
+}
+
+# binary_of_revision REVISION: builds this Git revision in release mode, once, and prints the path of its binary.
+binary_of_revision() {
+    local work=$target/upgrade binary
+    binary=$work/quorate-$(git rev-parse --quiet --verify "$1^{commit}" || echo "$1")
+    if [ ! -e "$binary" ]; then
+        extract_revision "$1" "$work/source"
+        (cd "$work/source" && cargo build --release --locked --package quorate --target-dir "$work") >&2 || fail "cannot build $1"
+        cp "$work/release/quorate" "$binary"
+    fi
+    echo "$binary"
+}
+
 # with_lock NAME COMMAND...: runs the command while no other process holds the lock with this name.
 with_lock() {
     mkdir -p "$target/locks"
