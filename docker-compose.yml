@@ -1,5 +1,5 @@
 # A three-node Quorate cluster on this host, with one volume per node and a shared one as the object store.
-# See deploy/manual/install.md for details.
+# See deploy/manual/containers.md for details.
 # With Compose version 2, type `docker compose` instead of `docker-compose`.
 #
 #   docker-compose up --build -d          # The first build takes several minutes.

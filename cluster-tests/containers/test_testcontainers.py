@@ -27,7 +27,7 @@ def output_of(*command):
 
 def read_recipe(name):
     """Returns a recipe of the manual, with the image under test in place of the release's."""
-    recipe = output_of(sys.executable, ROOT / "cluster-tests/docs/markdown.py", ROOT / "deploy/manual/testing.md", name)
+    recipe = output_of(sys.executable, ROOT / "cluster-tests/docs/markdown.py", ROOT / "deploy/manual/testcontainers.md", name)
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     assert f'"quorate:{version}"' in recipe, "the recipe must use the version of Cargo.toml"
     return recipe.replace(f"quorate:{version}", IMAGE)

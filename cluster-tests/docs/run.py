@@ -7,10 +7,10 @@
     run.py --kubernetes [PAGE.md]    only the blocks marked `kubernetes`; `.ci/kubernetes` runs this
 
 Each page runs from top to bottom as one bash session, with `set -euo pipefail` and with aliases enabled. The session
-starts in a copy of the repository, where target/debug/quorate and target/release/quorate are the binary under test.
-It has its own network, mount and PID namespaces, which requires root. As a result, the default ports are free, the
-host names node1 to node5 resolve to 127.0.0.11 to 127.0.0.15, changes to /etc, /opt, /srv, /usr/local and /var/lib
-are discarded, and no process outlives the page.
+starts in a copy of the repository without its Rust sources, where target/debug/quorate and target/release/quorate are
+the binary under test. It has its own network, mount and PID namespaces, which requires root. As a result, the default
+ports are free, the host names node1 to node5 resolve to 127.0.0.11 to 127.0.0.15, changes to /etc, /opt, /srv,
+/usr/local and /var/lib are discarded, and no process outlives the page.
 
 The tag of a fenced block decides what happens to it:
 
@@ -36,8 +36,11 @@ Setup and checks that readers should not see go into a hidden block, which can a
     eventually quorate group describe readers
     -->
 
-session.sh defines what hidden blocks can use: start_dev, stop_dev, stop_background, eventually, prints,
-has_preferred_leaders and $OUTPUT.
+session.sh defines what every hidden block can use, such as start_dev, eventually, prints and $OUTPUT. Setup of more
+than a few lines goes into a file in pages/, which the page sources. machines.sh imitates machines under systemd.
+
+A run of all pages also checks that the generated reference is current, as does one that names a page of it.
+generate.py explains how to update it.
 
 The PATH has `quorate`, Kafka's tools (`kafka-topics.sh` and others), `kcat`, `curl`, `jq`, `grpcurl`, `protoc`, `go`,
 and a `python` with confluent-kafka. `pip` and `go` install the packages that `prepare_docs` in .ci/lib.sh has
@@ -72,15 +75,20 @@ PYTHON = Path(os.environ.get("PYTHON", TARGET / "kafka-python/bin/python"))
 KAFKA_JARS = Path(os.environ.get("KAFKA_JARS", TARGET / "kafka-java"))
 TIER = os.environ.get("TEST_TIER", "quick")
 
+# The slowest pages come first, so that the others run while they wait.
 PAGES = [
     "proto/README.md",
+    "deploy/manual/restore.md",
+    "deploy/manual/recovery.md",
     "README.md",
     "ARCHITECTURE.md",
     "SECURITY.md",
-    "deploy/manual/*.md",
+    "deploy/manual/**/*.md",
     "proto/examples/README.md",
     "proto/examples/python/README.md",
 ]
+# No page compiles anything, and copying these folders for each one would take longer than many pages do.
+NOT_COPIED = ("src/", "cluster-tests/fuzz/", "cluster-tests/sim/", "cluster-tests/src/", "cluster-tests/tests/")
 PAGES_AT_A_TIME = 3
 PAGE_TIMEOUT_SECONDS = {"quick": 600, "nightly": 1200, "long": 4 * 3600}[TIER]
 KUBERNETES_TIMEOUT_SECONDS = 1800
@@ -138,6 +146,8 @@ def fill_scratch_directory(scratch, root, binary, containers):
 
     checkout = scratch / "quorate"
     for file in files_of(root):
+        if str(file.relative_to(root)).startswith(NOT_COPIED):
+            continue
         copy = checkout / file.relative_to(root)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
@@ -318,7 +328,7 @@ def main():
         documents = pages
     else:
         root = HERE.parent.parent
-        pages = [page for pattern in PAGES for page in sorted(root.glob(pattern))]
+        pages = list(dict.fromkeys(page for pattern in PAGES for page in sorted(root.glob(pattern))))
         documents = [file for file in files_of(root) if file.suffix == ".md"]
 
     results = []
@@ -329,6 +339,8 @@ def main():
         if not problems:
             print(f"ok links and inline commands in {len(documents)} files", flush=True)
         results.append(not problems)
+        if any("<!-- generated: " in page.read_text() for page in pages):
+            results.append(subprocess.run([sys.executable, HERE / "generate.py", "--check"]).returncode == 0)
 
     # Containers publish their ports on the host, so their pages cannot run at the same time.
     with ThreadPoolExecutor(1 if platform else PAGES_AT_A_TIME) as pool:

@@ -64,6 +64,21 @@ has_preferred_leaders() {
     quorate topic describe "$1" --output json | jq --exit-status '.partitions | all(.leader == .replicas[0])'
 }
 
+# has_records TOPIC COUNT [FLAGS]: succeeds if the topic's values are exactly the numbers from 1 to COUNT.
+has_records() {
+    timeout 20 quorate consume "$1" --from beginning --exit-at-end "${@:3}" | sort -n | diff - <(seq "$2")
+}
+
+# has_uploaded TOPIC COUNT: succeeds if the object store has this many offsets of the topic.
+has_uploaded() {
+    quorate topic describe "$1" --output json | jq --exit-status "[.. | .remote?.end? // empty] | add == $2"
+}
+
+# status_has FILTER: succeeds if the jq filter is true for the cluster's status.
+status_has() {
+    quorate cluster status --output json | jq --exit-status "$1"
+}
+
 # For run.py.
 
 isolate() {

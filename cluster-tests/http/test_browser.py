@@ -204,7 +204,7 @@ def example_page(browser, directory, url):
 
 def manual_page(browser, directory, url):
     """Like `example_page`, for the code in the manual."""
-    manual = (HERE.parents[1] / "deploy/manual/http-api.md").read_text()
+    manual = (HERE.parents[1] / "deploy/manual/http-streams.md").read_text()
     code = re.search(r"```text\n(const url = .*?)```", manual, re.DOTALL)[1].replace("https://quorate.example.com", "")
     capture = "var shown = [], error = ''; console.log = (v) => shown.push(v); console.error = (e) => (error = e);"
     (directory / "index.html").write_text(f"<script>{capture}{code}</script>")

@@ -160,7 +160,7 @@ readme_tour_runs() {
     git init --quiet
     mount -t tmpfs tmpfs /mnt
     TMPDIR=/mnt BINARY_UNDER_TEST=/usr/bin/quorate DOCS_TOOLS=/test PYTHON=/usr/bin/python PYTHONPATH=/test/python \
-        python cluster-tests/docs/run.py README.md
+        python cluster-tests/docs/run.py README.md deploy/manual/tour.md
 }
 
 service_waits_for_settings() {

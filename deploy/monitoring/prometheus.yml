@@ -1,4 +1,4 @@
-# A Prometheus configuration for a Quorate cluster with security enabled. See deploy/manual/monitoring.md.
+# A Prometheus configuration for a Quorate cluster with security enabled. See deploy/manual/prometheus.md.
 
 global:
   scrape_interval: 15s

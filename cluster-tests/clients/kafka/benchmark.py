@@ -1,5 +1,5 @@
 """Compares builds of Quorate with each other and with Apache Kafka, using Kafka's clients. Run it with `.ci/bench`, which
-passes its options as one JSON argument. deploy/manual/performance.md explains the method; keep the two in step.
+passes its options as one JSON argument. deploy/manual/reference/benchmark.md explains the method; keep the two in step.
 
 Where the systems cannot be treated alike, the difference must favor Kafka. In particular, Quorate runs only during its
 own turns, whereas Kafka stays up and idle during Quorate's turns so that its JVMs remain warm."""

@@ -1,7 +1,7 @@
 """The client loads of benchmark.py. A load sees only a bootstrap address and a topic, so it cannot favor either system.
 
 Each load is a function of a `Trial`. It starts its clients, calls `trial.measure()` while they run, and returns its
-figures by name. deploy/manual/performance.md describes the loads; keep the two in step."""
+figures by name. deploy/manual/reference/benchmark.md describes the loads; keep the two in step."""
 
 import contextlib
 import itertools

@@ -221,7 +221,7 @@ def test_check_and_acls_report_what_does_not_carry_over(start_source, prepare_li
     assert "taken" not in cluster.run("acl", "list")
 
 
-# The steps of "Going back to Kafka" in deploy/manual/migrating.md.
+# The steps of deploy/manual/going-back.md.
 SAVE_HANDOVERS = r"""
 quorate link describe old --output json |
   jq -r '.mirrors[] | .name as $topic | .partitions[] | "\($topic) \(.partition) \(.handover.end)"' >handovers.txt
