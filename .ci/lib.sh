@@ -601,3 +601,18 @@ download_docs_packages() {
     ) 2> >(grep -v '^go: downloading' >&2)
     echo "$inputs" >"$tools/installed.txt"
 }
+
+# Fails unless the clone has every released commit.
+require_history() {
+    local version commit
+    while read -r version commit; do
+        git merge-base --is-ancestor "$commit" HEAD 2>/dev/null ||
+            fail "the history lacks release $version ($commit). If the clone is shallow, run git fetch --unshallow"
+    done < <(releases)
+}
+
+# For .ci/lint: ruff and mypy in target/lint, and shellcheck.
+prepare_lint() {
+    prepare_workflows
+    with_lock lint create_virtual_environment "$target/lint" cluster-tests/lint/requirements.txt
+}

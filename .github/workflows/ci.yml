@@ -51,6 +51,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # Several steps compare with the released commits.
+          fetch-depth: 0
       - uses: ./.github/actions/prepare
         with:
           cache: ${{ matrix.job }}
