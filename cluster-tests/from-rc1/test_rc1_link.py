@@ -1,10 +1,15 @@
 """Moves a running cluster of 1.0.0-rc.1 to the build under test, by the steps in CHANGELOG.md."""
 
+import contextlib
+import http.client
 import itertools
+import json
 import os
 import shutil
 import time
+import urllib.request
 from collections.abc import Callable, Iterable
+from http import HTTPStatus
 from pathlib import Path
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaError, Message, Producer, TopicPartition
@@ -186,6 +191,25 @@ def check_writable(new: Cluster, topic: str, logs: list[Log]) -> None:
     assert sorted(records) == [(topic, partition, log.end) for partition, log in enumerate(logs)]
 
 
+def create_link(old: Cluster, new: Cluster) -> None:
+    # `quorate dev` creates this topic in both clusters, and a link never adopts an existing one.
+    new.run("topic", "delete", "demo", "--yes")
+    print(new.run("link", "check", "rc1", "--source", old.kafka_bootstrap))
+    new.run("link", "create", "rc1", "--source", old.kafka_bootstrap, "--topics", ".*", "--groups", ".*")
+
+
+def status_of_read(cluster: Cluster, topic: str, cursor: str) -> int:
+    """Returns the status of an HTTP read that continues at a cursor."""
+    with contextlib.closing(http.client.HTTPConnection(cluster.addresses[1], timeout=60)) as connection:
+        connection.request("GET", f"/v1/topics/{topic}/records?cursor={cursor}")
+        return connection.getresponse().status
+
+
+def cursor_of(cluster: Cluster, topic: str) -> str:
+    with urllib.request.urlopen(f"http://{cluster.addresses[1]}/v1/topics/{topic}/records", timeout=60) as page:
+        return json.load(page)["cursor"]
+
+
 def work(cluster: Cluster, *options: str) -> list[str]:
     """Finishes jobs of the queue `mailers`, and returns them."""
     return cluster.run("consume", "jobs", "--queue", "mailers", *options).splitlines()
@@ -206,8 +230,7 @@ def test_a_link_keeps_records_settings_and_offsets(start_cluster: StartCluster) 
     with Confluent(old.kafka_bootstrap) as writer:
         writer.wait_for_writes()
         started = time.monotonic()
-        print(new.run("link", "check", "rc1", "--source", old.kafka_bootstrap, "--topics", ".*"))
-        new.run("link", "create", "rc1", "--source", old.kafka_bootstrap, "--topics", ".*", "--groups", ".*")
+        create_link(old, new)
         new.run("link", "sync", "rc1", "--timeout", "100s")
         record_figure("first copy", time.monotonic() - started, "s")
 
@@ -225,6 +248,7 @@ def test_a_link_keeps_records_settings_and_offsets(start_cluster: StartCluster) 
     assert {topic: differing_settings(old, new, topic) for topic in TOPICS} == {topic: set() for topic in TOPICS}
     assert {group: offsets_of(new, group) for group in GROUPS} == GROUPS
     assert work(new, "--exit-at-end") == ["job 2", "job 3", "job 4"]
+    assert status_of_read(new, "orders", cursor_of(old, "orders")) == HTTPStatus.GONE
 
     new.run("link", "delete", "rc1")
     for topic in TOPICS:
@@ -252,8 +276,7 @@ def test_a_secure_cluster_keeps_its_acls_but_not_its_other_settings(
         shutil.copy(tmp_path / "link" / name, credentials / "rc1")
 
     new = start_cluster(flags=["--secure"], environment={"QUORATE_LINK_CREDENTIALS": str(credentials)})
-    print(new.run("link", "check", "rc1", "--source", old.kafka_bootstrap, "--topics", ".*"))
-    new.run("link", "create", "rc1", "--source", old.kafka_bootstrap, "--topics", ".*", "--groups", ".*")
+    create_link(old, new)
     assert "alice" in new.run("link", "acls", "rc1", "--yes")
     new.run("link", "sync", "rc1", "--timeout", "100s")
     new.run("link", "promote", "rc1", "--yes")
