@@ -27,6 +27,9 @@ def stopped_cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
         wait_until("an object with records", lambda: objects_in(directory))
         wait_until("a backup in the store", lambda: list(directory.glob("store/*/images/*")))
         old.run("cluster", "backup", directory / "metadata.backup")
+
+    # `quorate dev` leaves its socket behind, which cannot be copied.
+    (directory / "dev.sock").unlink()
     return directory
 
 
