@@ -38,9 +38,6 @@ pub(crate) fn reader(codec: Compression, body: &[u8]) -> io::Result<Box<dyn BufR
             GzipMembers::new(body),
         )),
         Compression::Snappy => Box::new(BlockReader::new(SnappyBlocks::new(body)?)),
-        Compression::Lz4 if has_linked_blocks(body) => {
-            Box::new(lz4_flex::frame::FrameDecoder::new(body))
-        }
         Compression::Lz4 => Box::new(BlockReader::new(Lz4Blocks::new(body)?)),
         Compression::Zstd => {
             let decoder = zstd::Decoder::with_buffer(body)?;
@@ -56,8 +53,7 @@ pub(crate) fn small_window_reader(body: &[u8]) -> io::Result<impl BufRead> {
     Ok(BufReader::with_capacity(BUFFER_SIZE, decoder))
 }
 
-/// Whether the blocks of an LZ4 frame refer to earlier blocks. Kafka cannot read such frames, but a log may contain
-/// them, because earlier versions of Quorate accepted them.
+/// Whether the blocks of an LZ4 frame refer to earlier blocks. Kafka cannot read such frames, so no log has them.
 pub(crate) fn has_linked_blocks(frame: &[u8]) -> bool {
     frame.get(4).is_some_and(|flags| flags & 0x20 == 0)
 }
