@@ -8,16 +8,15 @@ mod bugs;
 mod cluster_time;
 mod compression;
 mod endpoint;
-mod error_code;
+mod errors;
+mod formats;
 mod groups;
 mod ids;
-mod invalid_value;
 mod json;
 mod lanes;
 mod modes;
 mod names;
 mod numbers;
-mod request_error;
 mod schemas;
 mod time;
 mod transactions;
@@ -28,10 +27,12 @@ pub use bugs::{Bug, BugGuard, is_injected};
 pub use cluster_time::ClusterTime;
 pub use compression::{Compression, UnknownCompression};
 pub use endpoint::{Endpoint, InvalidEndpoint};
-pub use error_code::ErrorCode;
+pub use errors::error_code::ErrorCode;
+pub use errors::invalid_value::InvalidValue;
+pub use errors::request_error::{CurrentLeader, LostRange, RequestError};
+pub use formats::{StoredFormat, UnsupportedFormat};
 pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
-pub use invalid_value::InvalidValue;
 pub use json::parse_json;
 pub use lanes::{Lanes, LoopCount};
 pub use modes::{Acks, Durability, TimestampType};
@@ -41,7 +42,6 @@ pub use numbers::{
     Offset, PartitionEpoch, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence,
     SubscriptionId, Term, Timestamp,
 };
-pub use request_error::{CurrentLeader, LostRange, RequestError};
 pub use schemas::{
     CompatibilityLevel, Fingerprint, InvalidSubjectName, RecordPart, RegistryMode, SchemaGuid,
     SchemaId, SchemaKey, SchemaReference, SchemaType, SchemaVersion, SubjectName,
