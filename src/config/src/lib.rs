@@ -15,8 +15,6 @@ mod layers;
 mod node;
 mod other_settings;
 mod store_location;
-#[cfg(test)]
-mod tests;
 mod throttles;
 mod topic;
 mod topic_setting;

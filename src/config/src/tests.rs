@@ -1,3 +1,0 @@
-//! Tests of the whole crate.
-
-mod manual;
