@@ -15,7 +15,7 @@ from cluster import DEADLINE_SECONDS
 
 PACKAGE = "quorate.v1"
 #: A node cannot list its errors, so their names come from the table that defines them.
-ERROR_CODES = Path("src/types/src/error_code.rs")
+ERROR_CODES = Path("src/types/src/errors/error_code.rs")
 
 
 def _connect(address: str) -> Any:

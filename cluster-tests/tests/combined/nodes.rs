@@ -108,7 +108,7 @@ struct Host {
     machine: Machine,
     disk: PowerDisk,
     has_power: bool,
-    /// Whether the node runs the new build, which claims a higher feature level.
+    /// Whether the node runs the new build. Until then, it supports one feature level less.
     is_upgraded: bool,
 }
 
@@ -237,7 +237,8 @@ impl Nodes {
     fn start_node(&mut self, node: NodeId) {
         self.exhausted.remove(&node);
         let host = &self.hosts[&node];
-        let flags = ["--test-next-level", &host.is_upgraded.to_string()];
+        let max_level = quorate_metadata::MAX_LEVEL - u32::from(!host.is_upgraded);
+        let flags = ["--test-max-level", &max_level.to_string()];
         let result = self
             .processes
             .start_node_with(node, &host.machine.node(), &flags);

@@ -106,7 +106,7 @@ pub async fn stop_and_compare(nodes: &mut Nodes) -> Vec<String> {
     let mut replicas = Replicas::new();
     for node in nodes.ids() {
         let directory = nodes.data_dir(node);
-        let verify = format!("log verify {} --test-next-level", directory.display());
+        let verify = format!("log verify {}", directory.display());
         let result = CommandResult::of(&binary(), &verify).await;
         if result.code != Some(0) {
             anomalies.push(format!("node {node}: {}{}", result.stdout, result.stderr));

@@ -1,6 +1,6 @@
 //! The settings of a group, which have the same names as in Kafka (G10).
 //!
-//! To add a setting, declare it in the table below and list it in `deploy/manual/configuration.md`. The metadata, the APIs,
+//! To add a setting, declare it in the table below and run `.ci/docs --generate`. The metadata, the APIs,
 //! the command line and the console all work from [`GROUP_SETTINGS`].
 
 #[cfg(test)]

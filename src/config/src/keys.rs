@@ -210,8 +210,8 @@ settings! {
     test_fsync_delay_ms: u64 = hidden("test-fsync-delay-ms", Kind::Count(0..=MINUTE), Some("0"));
     /// Delay each append to a log file by this many microseconds to simulate a slower CPU
     test_append_delay_us: u64 = hidden("test-append-delay-us", Kind::Count(0..=1_000_000), Some("0"));
-    /// Claim support for one more feature level, which changes nothing, to test an upgrade
-    test_next_level: bool = hidden("test-next-level", Kind::Word(&["true", "false"]), Some("false"));
+    /// Support no higher feature level than this one, to test an upgrade with a single binary
+    test_max_level: Option<u32> = hidden("test-max-level", Kind::Count(1..=1_000), None);
     /// Control socket of the `quorate dev` process that runs this node; used by the console
     dev_socket: Option<PathBuf> = hidden("dev-socket", Kind::Path, None);
 }

@@ -109,6 +109,7 @@ mod tests {
                 security: quorate_auth::SecurityReport::default(),
                 node,
                 version: String::new(),
+                feature_level: 1,
                 started: Timestamp::from_millis(0),
                 memory: 0,
                 clock_offset_ms: None,

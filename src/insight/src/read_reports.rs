@@ -50,6 +50,7 @@ impl Insight {
         NodeReport {
             node: self.state.me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: self.state.quorum.image().feature_level(),
             started: self.started(),
             memory: resident_memory(),
             clock_offset_ms: broker.clock_offset_ms(),

@@ -44,6 +44,8 @@ pub struct NodeReport {
     pub node: NodeId,
     /// The version of its binary.
     pub version: String,
+    /// The feature level in its image.
+    pub feature_level: u32,
     /// When its process started.
     pub started: Timestamp,
     /// Its resident memory in bytes; 0 if the system does not report it.

@@ -1,6 +1,7 @@
 //! A node's data directory: its lock, its identity and its partitions.
 
 mod close_all;
+mod format_6;
 pub(crate) mod identity;
 mod open_all;
 pub(crate) mod recovered;
@@ -24,14 +25,13 @@ use quorate_types::{BootId, BrokerEpoch, ClusterId, DirectoryId, Incarnation, No
 use tracing::warn;
 use uuid::Uuid;
 
-use crate::directory::identity::{META, Meta};
+use crate::directory::identity::{FORMAT, META, Meta};
 use crate::directory::removal::RemovalThread;
 use crate::directory::replay::open_journal;
 use crate::directory::space::DiskSpace;
 use crate::directory::state::DirectoryState;
 use crate::error::{LogError, at};
 use crate::fs::os::{Delays, OsDir, SlowDir};
-use crate::fs::replace_file;
 use crate::journal::dir::JournalDir;
 use crate::journal::key::JOURNAL_FILE;
 use crate::journal::options::JournalOptions;
@@ -87,12 +87,14 @@ impl DataDirectory {
                 DirectoryState::begin(&dir)
                     .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 let directory = DirectoryId::from(Uuid::new_v4());
+                // The cluster's level is not known yet, and a node of an earlier release may have to take over.
                 let meta = Meta {
+                    version: FORMAT.oldest,
                     node,
                     directory,
                     cluster: None,
                 };
-                replace_file(&dir, ".", META, meta.to_text().as_bytes())
+                meta.write(&dir)
                     .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 meta
             }
@@ -222,9 +224,18 @@ impl DataDirectory {
         self.note_seen(RaftIndex::ZERO)?;
         let mut meta = self.meta.lock();
         let new_meta = Meta { directory, ..*meta };
-        replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes()).map_err(at(META))?;
+        new_meta.write(&*self.dir).map_err(at(META))?;
         *meta = new_meta;
         Ok(())
+    }
+
+    /// Durably brings the directory to the format of a feature level, unless it has that or a newer one. Call it before
+    /// anything of that level is stored or acted on (OPS-24).
+    ///
+    /// # Errors
+    /// A disk error. The call can be repeated, also after a crash.
+    pub fn migrate(&self, level: u32) -> Result<(), LogError> {
+        format_6::migrate(&*self.dir, &mut self.meta.lock(), level).map_err(at(META))
     }
 
     /// The progress of the background check of closed segments.
@@ -268,8 +279,7 @@ impl DataDirectory {
                     cluster: Some(cluster),
                     ..*meta
                 };
-                replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes())
-                    .map_err(at(META))?;
+                new_meta.write(&*self.dir).map_err(at(META))?;
                 *meta = new_meta;
                 Ok(())
             }

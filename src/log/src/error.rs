@@ -5,7 +5,7 @@
 use std::io;
 
 use quorate_record::BatchError;
-use quorate_types::{LeaderEpoch, Offset};
+use quorate_types::{LeaderEpoch, Offset, UnsupportedFormat};
 
 use crate::directory::space::DiskFull;
 
@@ -49,6 +49,9 @@ pub enum LogError {
         position: u64,
         reason: String,
     },
+    /// The files are those of another build.
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
     /// The data directory cannot be used.
     #[error("{path}: {reason}")]
     Directory {

@@ -37,6 +37,7 @@ use crate::command::{Command, Envelope, LogId, Outcome, Refusal};
 use crate::event::cause::{Cause, Reason};
 use crate::event::history::HistoryEntry;
 use crate::event::{ClusterEvent, EventKind, EventSubject};
+use crate::features::added_names::{ADDED_NAMES, find_newer_name};
 use crate::image::MetadataImage;
 use crate::image::origins::{OriginWindow, SequenceStatus, store_window};
 
@@ -206,6 +207,26 @@ impl MetadataImage {
         self.apply_and_hash(envelope, None, at)
     }
 
+    /// Checks that the cluster's feature level has every command and field in `commands`. A proposer must not write them
+    /// to the log otherwise, because the nodes of an earlier release would stop there (M7).
+    ///
+    /// # Errors
+    /// `UNSUPPORTED_VERSION`.
+    pub fn check_level_of(&self, commands: &[Command]) -> Result<(), Refusal> {
+        let level = self.feature_level;
+        match find_newer_name(commands, level, ADDED_NAMES) {
+            None => Ok(()),
+            Some(name) => Err(Refusal {
+                code: ErrorCode::UnsupportedVersion,
+                message: format!(
+                    "this change needs feature level {}, but the cluster is at level {level}; finish the upgrade with \
+                     `quorate cluster upgrade finish`",
+                    name.level
+                ),
+            }),
+        }
+    }
+
     /// Returns the image that a command would produce.
     ///
     /// # Errors
@@ -330,6 +351,14 @@ impl MetadataImage {
 
     /// Applies all commands of an envelope, or none if one of them is refused.
     fn apply_commands(&mut self, envelope: &Envelope, at: LogId) -> Applied {
+        let refuse = |refusal: Outcome| Applied {
+            outcomes: vec![refusal; envelope.commands.len()],
+            events: Vec::new(),
+        };
+        if let Err(refusal) = self.check_level_of(&envelope.commands) {
+            return refuse(Outcome::Refused(refusal));
+        }
+
         let mut image = self.clone();
         let mut pending = PendingImage::new(&mut image, at, envelope.time);
         let mut outcomes = Vec::with_capacity(envelope.commands.len());
@@ -343,11 +372,7 @@ impl MetadataImage {
             .iter()
             .find(|outcome| matches!(outcome, Outcome::Refused(_)));
         if let Some(refusal) = first_refusal {
-            let outcomes = vec![refusal.clone(); envelope.commands.len()];
-            return Applied {
-                outcomes,
-                events: Vec::new(),
-            };
+            return refuse(refusal.clone());
         }
 
         *self = image;

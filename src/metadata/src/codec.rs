@@ -6,33 +6,43 @@
 pub(crate) mod base64_bytes;
 pub(crate) mod code_by_name;
 pub(crate) mod offset_metadata;
-mod stored_image;
+pub(crate) mod stored_image;
 #[cfg(test)]
 mod tests;
 
+use quorate_types::{StoredFormat, UnsupportedFormat};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::stored_image::StoredImage;
 use crate::command::{Envelope, Outcome};
-use crate::features::{UnknownLevel, check_level};
+use crate::features::added_names::{ADDED_NAMES, find_newer_name};
+use crate::features::{MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level};
 use crate::image::MetadataImage;
 
+/// The version byte of envelopes, outcomes and claims. It is the same at all levels, because the rolling hash covers it (M8)
+/// and a node stops at the entry that raises the level, before it reads any newer one.
 pub(crate) const VERSION: u8 = 16;
+
+/// The version byte of an image. Each level has its own, so that an earlier release calls a snapshot or a backup too new,
+/// instead of failing at an unknown field.
+const fn image_version(level: u32) -> u8 {
+    VERSION + (level - MIN_LEVEL) as u8
+}
+
+const FORMAT: StoredFormat = StoredFormat {
+    name: "metadata",
+    oldest: VERSION as u32,
+    newest: image_version(MAX_LEVEL) as u32,
+};
 
 /// An error while decoding an envelope or an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The version byte is that of a newer version.
-    #[error("this version of Quorate does not support metadata format {0}; upgrade it")]
-    Version(u8),
-    /// The version byte is that of a development build from before the first release.
-    #[error(
-        "metadata format {0} was written by an older build of Quorate and cannot be upgraded; run that build, or \
-         start all nodes with empty data directories"
-    )]
-    Obsolete(u8),
+    /// The version byte is that of another build.
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
     /// The bytes are corrupt, or contain an unknown field or command.
     #[error("metadata entry is not readable: {0}")]
     Malformed(String),
@@ -59,14 +69,11 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => {
-            serde_json::from_slice(body).map_err(|error| CodecError::Malformed(error.to_string()))
-        }
-        Some((&version, _)) if version < VERSION => Err(CodecError::Obsolete(version)),
-        Some((version, _)) => Err(CodecError::Version(*version)),
-        None => Err(CodecError::Malformed("it is empty".to_owned())),
-    }
+    let Some((version, body)) = bytes.split_first() else {
+        return Err(CodecError::Malformed("it is empty".to_owned()));
+    };
+    FORMAT.check(u32::from(*version))?;
+    serde_json::from_slice(body).map_err(|error| CodecError::Malformed(error.to_string()))
 }
 
 impl Envelope {
@@ -117,11 +124,19 @@ impl MetadataImage {
             + self.topic_accounts.bytes.total()
             + self.schemas.used_bytes();
         let mut bytes = Vec::with_capacity(capacity as usize);
-        serde_json::to_writer(&mut bytes, &self.to_stored())
-            .expect("metadata types have string keys only");
+        let stored = self.to_stored();
+        let level = self.feature_level();
+        debug_assert_eq!(
+            find_newer_name(&stored, level, ADDED_NAMES),
+            None,
+            "an image has only the names of its level"
+        );
+        serde_json::to_writer(&mut bytes, &stored).expect("metadata types have string keys only");
+        drop(stored);
 
         let head = format!(r#"{{"checksum":{},"image":"#, xxh3_64(&bytes));
-        bytes.splice(..0, [&[VERSION], head.as_bytes()].concat());
+        let version = image_version(level.min(MAX_LEVEL));
+        bytes.splice(..0, [&[version], head.as_bytes()].concat());
         bytes.push(b'}');
         bytes
     }

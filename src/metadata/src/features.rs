@@ -5,30 +5,33 @@
 //! registered brokers support the new one, and it never falls. A node whose binary does not support
 //! the image's level must stop ([`check_level`]).
 //!
-//! There is only one level so far. Until the first release, new features do not get a level of
-//! their own.
+//! A released level never changes. The crate's README lists what each level adds, and how to add more (M7).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+pub(crate) mod added_names;
+#[cfg(test)]
+mod tests;
 
-/// The lowest feature level that this binary supports.
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The level of the first release, and of an empty image. Every later build supports it.
 pub const MIN_LEVEL: u32 = 1;
+/// The level that follows the first release.
+pub(crate) const LEVEL_2: u32 = 2;
 /// The highest feature level that this binary supports.
-pub const MAX_LEVEL: u32 = 1;
-/// The level of an empty image, before the cluster is bootstrapped. It must never change.
-pub(crate) const FIRST_LEVEL: u32 = 1;
+pub const MAX_LEVEL: u32 = LEVEL_2;
 
-/// Set by [`claim_next_level`]. It applies to the whole process, because it stands for a different binary.
-static CLAIMS_NEXT_LEVEL: AtomicBool = AtomicBool::new(false);
+/// Set by [`limit_level`]. It applies to the whole process, because it stands for a different binary.
+static SUPPORTED_LEVEL: AtomicU32 = AtomicU32::new(MAX_LEVEL);
 
-/// Makes this process act like the next release, so that one binary can test an upgrade (OPS-28). It then also supports
-/// the level after [`MAX_LEVEL`], at which every command has the same effect. New clusters still start at [`MAX_LEVEL`].
-pub fn claim_next_level() {
-    CLAIMS_NEXT_LEVEL.store(true, Ordering::Relaxed);
+/// Makes this process act like an earlier release, whose highest level is `level`, so that one binary can test an upgrade
+/// (OPS-28).
+pub fn limit_level(level: u32) {
+    SUPPORTED_LEVEL.fetch_min(level, Ordering::Relaxed);
 }
 
-/// The highest feature level that this process supports: [`MAX_LEVEL`], or one more after [`claim_next_level`].
+/// The highest feature level that this process supports: [`MAX_LEVEL`], or a lower one after [`limit_level`].
 pub fn max_supported_level() -> u32 {
-    MAX_LEVEL + u32::from(CLAIMS_NEXT_LEVEL.load(Ordering::Relaxed))
+    SUPPORTED_LEVEL.load(Ordering::Relaxed)
 }
 
 /// An error for a feature level that this binary does not support.

@@ -38,7 +38,7 @@ use crate::command::LogId;
 use crate::event::ClusterEvent;
 use crate::event::history::History;
 use crate::event::history::LastBrokerEvents;
-use crate::features::FIRST_LEVEL;
+use crate::features::MIN_LEVEL;
 use crate::image::broker::{Broker, BrokerState, DiskState};
 use crate::image::cluster_uptime::ClusterUptime;
 use crate::image::former_clusters::FormerCluster;
@@ -107,13 +107,19 @@ impl Default for MetadataImage {
 impl MetadataImage {
     /// The image before the first entry: empty, at the first feature level.
     pub fn new() -> Self {
+        Self::at_level(MIN_LEVEL)
+    }
+
+    /// An empty image that already has a feature level. It is for simulations, whose logs do not begin with
+    /// [`Command::BootstrapCluster`](crate::Command::BootstrapCluster).
+    pub fn at_level(feature_level: u32) -> Self {
         Self {
             applied: LogId::default(),
             hash: 0,
             cluster_id: None,
             former_clusters: Arc::default(),
             first_epoch: LeaderEpoch::ZERO,
-            feature_level: FIRST_LEVEL,
+            feature_level,
             upgrade_started_at: None,
             brokers: OrdMap::new(),
             topics: OrdMap::new(),

@@ -42,7 +42,7 @@ pub use event::cause::{BrokerChange, PROCESS_GONE, VANISHED};
 pub use event::history::LastBrokerEvents;
 pub use event::{ClusterEvent, EventKind, EventSubject};
 pub use features::{
-    MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level, claim_next_level, max_supported_level,
+    MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level, limit_level, max_supported_level,
 };
 pub use image::MetadataImage;
 pub use image::broker::{Broker, BrokerMark, BrokerState, DiskState};

@@ -1,5 +1,7 @@
 //! Builds the configuration of each component from the node's settings.
 
+use std::sync::Arc;
+
 use axum::Router;
 use quorate_broker::{BrokerConfig, LifecycleConfig, ScrubConfig};
 use quorate_config::{ConsoleMode, NodeSettings};
@@ -69,7 +71,7 @@ pub(crate) fn http_config(settings: &NodeSettings) -> HttpConfig {
 
 pub(crate) fn quorum_config(
     settings: &NodeSettings,
-    directory: &DataDirectory,
+    directory: &Arc<DataDirectory>,
     tls: &NodeTls,
 ) -> QuorumConfig {
     QuorumConfig {
@@ -78,6 +80,7 @@ pub(crate) fn quorum_config(
         incarnation: directory.incarnation(),
         cluster_id: directory.cluster_id(),
         seen: directory.seen_index_at_open(),
+        data_directory: Arc::downgrade(directory),
         path: settings.data_dir.join("metadata"),
         controllers: settings.controllers.clone(),
         advertise: settings.internal_advertise.clone(),

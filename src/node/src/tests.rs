@@ -414,7 +414,7 @@ async fn the_feature_level_is_shown_and_cannot_exceed_what_the_brokers_support()
     };
     let (mut client, level, highest) = eventually("an active broker", connect).await;
     // A new cluster starts with the highest level.
-    assert_eq!((level, highest), (1, quorate_metadata::MAX_LEVEL));
+    assert_eq!([level, highest], [quorate_metadata::MAX_LEVEL; 2]);
     let same = client.set_feature(v1::SetFeatureRequest { level }).await;
     assert_eq!(same.unwrap().into_inner().level, level);
     let level = highest + 1;

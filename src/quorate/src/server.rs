@@ -194,8 +194,8 @@ pub(crate) async fn run(
         });
     }
 
-    if settings.test_next_level {
-        quorate_metadata::claim_next_level();
+    if let Some(level) = settings.test_max_level {
+        quorate_metadata::limit_level(level);
     }
 
     let id = settings.node_id;

@@ -2,18 +2,17 @@
 //! the envelope's bytes. Infrequent data (votes, memberships and snapshot headers) is JSON.
 
 pub(crate) mod outcomes;
+pub(crate) mod raft_json;
 
 use std::io;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::alias::SnapshotMetaOf;
 use openraft::raft::AppendEntriesRequest;
 use prost::Message;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use crate::ids::{CommittedLeader, Entry, Proposal, RaftLogId, TypeConfig, Vote};
+use crate::codec::raft_json::AsJson;
+use crate::ids::{CommittedLeader, Entry, Proposal, RaftLogId, TypeConfig};
 
 /// A log id.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -61,12 +60,12 @@ fn invalid(error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 
-pub(crate) fn to_json<T: Serialize>(value: &T) -> Vec<u8> {
-    serde_json::to_vec(value).expect("Raft's own messages have string keys and finite numbers")
+pub(crate) fn to_json<T: AsJson>(value: &T) -> Vec<u8> {
+    serde_json::to_vec(&value.to_json()).expect("these structs have string keys and finite numbers")
 }
 
-pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    serde_json::from_slice(bytes).map_err(invalid)
+pub(crate) fn from_json<T: AsJson>(bytes: &[u8]) -> io::Result<T> {
+    T::from_json(serde_json::from_slice(bytes).map_err(invalid)?)
 }
 
 fn position(id: &RaftLogId) -> Position {
@@ -159,14 +158,6 @@ pub(crate) fn decode_append(bytes: Bytes) -> io::Result<AppendEntriesRequest<Typ
     })
 }
 
-/// The first message of a snapshot transfer; `length` bytes of data follow.
-#[derive(serde::Serialize, serde::Deserialize)]
-pub(crate) struct SnapshotHead {
-    pub(crate) vote: Vote,
-    pub(crate) meta: SnapshotMetaOf<TypeConfig>,
-    pub(crate) length: u64,
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -174,7 +165,7 @@ mod tests {
     use openraft::testing::{blank_ent, membership_ent};
 
     use super::*;
-    use crate::ids::RaftId;
+    use crate::ids::{RaftId, Vote};
 
     fn entries() -> Vec<Entry> {
         let mut normal = blank_ent::<TypeConfig>(2, RaftId::from(1), 8);

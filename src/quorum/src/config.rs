@@ -1,8 +1,10 @@
 //! The configuration of a quorum member, and the errors that can prevent it from starting.
 
 use std::path::PathBuf;
+use std::sync::Weak;
 use std::time::Duration;
 
+use quorate_log::DataDirectory;
 use quorate_net::tls::NodeTls;
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 
@@ -24,6 +26,8 @@ pub struct QuorumConfig {
     pub incarnation: Incarnation,
     /// The cluster that this directory belongs to, from `meta.properties`.
     pub cluster_id: Option<ClusterId>,
+    /// The data directory, which is migrated when the feature level rises (OPS-24). The quorum must not keep it locked.
+    pub data_directory: Weak<DataDirectory>,
     /// `DATA/metadata`, created if missing.
     pub path: PathBuf,
     /// `--controllers`: the nodes to ask for the cluster, which are also the voters if a new one is created (OPS-23).

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use quorate_types::{DirectoryId, NodeId};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 /// A member of the metadata quorum: a node on one data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,20 +90,8 @@ impl fmt::Display for Proposal {
     }
 }
 
-impl Serialize for Proposal {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.as_ref().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Proposal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self(Vec::<u8>::deserialize(deserializer)?.into()))
-    }
-}
-
 /// The encoded outcomes of a proposal. Empty for entries that Raft writes itself.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Reply(pub(crate) Vec<u8>);
 
 openraft::declare_raft_types!(

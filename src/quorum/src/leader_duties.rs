@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_auth::{Mode, Policy, Secret, SecurityChange};
-use quorate_metadata::{Command, MAX_LEVEL};
+use quorate_metadata::{Command, max_supported_level};
 use quorate_types::ClusterId;
 
 use crate::core::Core;
@@ -77,7 +77,7 @@ fn bootstrap(has_certificate: bool) -> Vec<Command> {
     vec![
         Command::BootstrapCluster {
             cluster_id,
-            level: MAX_LEVEL,
+            level: max_supported_level(),
         },
         Command::AlterSecurity { changes },
     ]

@@ -22,10 +22,10 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, Snapshot};
 use quorate_proto::internal as proto;
-use serde::de::DeserializeOwned;
 use tonic::{Code, Response, Status};
 
-use crate::codec::{self, SnapshotHead};
+use crate::codec;
+use crate::codec::raft_json::{AsJson, SnapshotHead};
 use crate::ids::{Peer, RaftId, TypeConfig, Vote};
 use crate::membership::former_clusters::is_recovered;
 use crate::membership::other_clusters::refusing_cluster;
@@ -92,7 +92,7 @@ impl PeerConnection {
         call: impl FnOnce(Client, proto::RaftRequest) -> F,
     ) -> Result<R, RPCError<TypeConfig>>
     where
-        R: DeserializeOwned,
+        R: AsJson,
         F: Future<Output = Result<Response<proto::RaftReply>, Status>>,
     {
         let address = self.peers.address_of(self.target, &self.registered);
@@ -108,7 +108,7 @@ impl PeerConnection {
     }
 
     /// Decodes a reply, and records whether the member responded.
-    fn on_reply<R: DeserializeOwned>(
+    fn on_reply<R: AsJson>(
         &self,
         address: &str,
         reply: Result<proto::RaftReply, Status>,

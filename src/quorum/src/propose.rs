@@ -76,12 +76,23 @@ impl Core {
         Bytes::from(envelope.encode())
     }
 
+    /// The outcomes of commands that must not reach the log, because the feature level lacks a part of them (M7). The level
+    /// never falls, so an image that is out of date can only refuse too much.
+    fn refuse_above_level(&self, commands: &[Command]) -> Option<Vec<Outcome>> {
+        let refusal = self.view.image().check_level_of(commands).err()?;
+        Some(vec![Outcome::Refused(refusal); commands.len()])
+    }
+
     /// See [`QuorumHandle::propose`](crate::QuorumHandle::propose).
     pub(crate) async fn propose(
         &self,
         commands: Vec<Command>,
         timeout: Duration,
     ) -> Result<Vec<Outcome>, ProposeError> {
+        if let Some(refusals) = self.refuse_above_level(&commands) {
+            return Ok(refusals);
+        }
+
         let deadline = Instant::now() + timeout;
         let reservation = self.reserve_sequence(deadline).await?;
         let envelope = self.envelope(reservation.sequence, None, commands);
@@ -152,6 +163,9 @@ impl Core {
             return Err(ProposeError::NotCommitted(format!(
                 "this node is not the leader in term {term}"
             )));
+        }
+        if let Some(refusals) = self.refuse_above_level(&commands) {
+            return Ok(refusals);
         }
 
         let reservation = self.reserve_sequence(deadline).await?;

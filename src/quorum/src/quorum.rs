@@ -202,8 +202,10 @@ impl Quorum {
         let raft_config = raft_config(&config)?;
         let storage_config = config.clone();
         let storage = tokio::task::spawn_blocking(move || open_storage(&storage_config)).await;
-        let (log, closer, machine, view) =
+        let (log, closer, mut machine, view) =
             storage.map_err(|error| storage_error(&config.path, error))??;
+        let migration = machine.start_migrating(config.data_directory.clone()).await;
+        migration.map_err(|error| storage_error(&config.path, error))?;
 
         let peers = Peers::new(config.clone(), view.clone());
         let mut answers = Vec::new();

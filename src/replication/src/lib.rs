@@ -69,7 +69,7 @@ pub use remote::host::{
     ObjectSizes, RemoteError, RemoteHost, RemoteState, SpaceNeed, remote_retry_delay,
 };
 pub use remote::object::{
-    BlockEntry, OBJECT_MAGIC, ObjectDefect, ObjectHead, ObjectIndex, ObjectPlan, encode_object,
+    BlockEntry, OBJECT_PREFIX, ObjectDefect, ObjectHead, ObjectIndex, ObjectPlan, encode_object,
     path_checksum,
 };
 pub use remote::reader::{RemoteBlock, RemoteReader, TimedOffset};

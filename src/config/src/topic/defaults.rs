@@ -225,6 +225,15 @@ impl TopicSetting {
         }
     }
 
+    /// Whether a change from `old` to `new` makes topics keep more records, and has no other effect (M35).
+    pub fn keeps_more_records(&self, old: &str, new: &str) -> bool {
+        let is_retention = matches!(
+            self.name,
+            "retention.ms" | "retention.bytes" | "min.compaction.lag.ms" | "delete.retention.ms"
+        );
+        is_retention && self.protection(new) > self.protection(old)
+    }
+
     /// Whether a change from `old` to `new` may remove records, makes their loss more likely, or changes where they are
     /// stored. Such a change must never be the side effect of a restart (M35).
     pub fn is_risky_change(&self, old: &str, new: &str) -> bool {

@@ -273,3 +273,71 @@ async fn wait_for_round(
         }
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use quorate_link::NodeStatus;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const TOPIC_ID: &str = "01010101-0101-0101-0101-010101010101";
+
+    /// Checks that this build reads a message of 1.0.0-rc.2, and writes the same one. A new field must therefore have a
+    /// default, and be left out while it has that value.
+    fn assert_kept<T: Serialize + DeserializeOwned>(released: &Value) {
+        let message: T = serde_json::from_value(released.clone()).unwrap();
+        assert_eq!(serde_json::to_value(message).unwrap(), *released);
+    }
+
+    #[test]
+    fn requests_keep_their_released_json() {
+        let partition = json!({"topic_id": TOPIC_ID, "partition": 0});
+        let time = json!({"secs": 1, "nanos": 0});
+        let mirrors = json!([{"topic_id": TOPIC_ID, "state_index": 7}]);
+        let promotion = json!({"mirrors": mirrors, "quiet_time": time});
+
+        assert_kept::<Vec<PeerRequest>>(&json!([
+            {"Statuses": "dr"},
+            {"CommittedRanges": "dr"},
+            {"DeleteRecords": [[partition, 5]]},
+            {"LogIn": {"link": "dr", "bootstrap": [{"host": "h", "port": 1}]}},
+            {"Round": {"link": "dr", "timeout": time, "promotion": promotion}},
+        ]));
+    }
+
+    #[test]
+    fn responses_keep_their_released_json() {
+        let partition = json!({"topic_id": TOPIC_ID, "partition": 0});
+        let time = json!({"secs": 1, "nanos": 0});
+        let range = json!({"start": 1, "end": 2});
+        let problem = json!({"kind": "Unreachable", "message": "m", "duration": time});
+        let groups = json!([
+            ["a", "Ready"],
+            ["b", {"UsedHere": {"commits_at_source": true}}],
+            ["c", {"NotReady": "m"}],
+        ]);
+        let status = json!({"high_watermark": 1, "source_range": range, "open_transaction": 1, "problem": problem});
+
+        assert_kept::<SourceLogin>(&json!({"cluster_id": "c", "has_tls": true}));
+        assert_kept::<Vec<Result<SyncReport, SyncError>>>(&json!([
+            {"Ok": {"recovery_point": 5, "groups": groups, "left_out": [partition], "skipped_topics": [["t", "m"]]}},
+            {"Err": {"TimedOut": "m"}},
+            {"Err": {"Refused": "m"}},
+            {"Err": "Unconfirmed"},
+        ]));
+        assert_kept::<NodeStatus>(&json!({
+            "fetch": {
+                "partitions": [[partition, status]], "problem": problem, "copied_bytes": 1, "copied_records": 1,
+                "bytes_per_second": 1, "time_left": time,
+            },
+            "rounds": {
+                "features": {"fetches_by_id": true, "has_stable_offsets": true, "has_tls": true},
+                "problem": problem, "schema_problem": problem,
+                "wait": {"duration": time, "partitions": [[partition, 1]]},
+                "skipped_topics": [["t", "m"]], "groups": groups, "late_records": [[partition, range]],
+            },
+        }));
+    }
+}

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use quorate_types::{
-    BootId, BrokerEpoch, ClusterId, DirectoryId, NodeId, PartitionId, RaftIndex, TopicId,
-    TopicPartition,
+    BootId, BrokerEpoch, ClusterId, DirectoryId, NodeId, PartitionId, RaftIndex, StoredFormat,
+    TopicId, TopicPartition, UnsupportedFormat,
 };
 
 use crate::fs::{Dir, read_file, replace_file};
@@ -15,13 +15,19 @@ use crate::partition::checkpoint::{crc, frame, unframe};
 pub(crate) const META: &str = "meta.properties";
 pub(crate) const STARTS: &str = "start-count";
 pub(crate) const CLEAN: &str = "clean-shutdown";
-/// The version of the data directory's format. It covers the logs and the files of the metadata quorum.
-const FORMAT: u32 = 5;
+/// The format of a data directory. It covers every file in it, including those of the metadata quorum.
+pub(crate) const FORMAT: StoredFormat = StoredFormat {
+    name: "directory",
+    oldest: 5,
+    newest: 6,
+};
 const CRC_KEY: &str = "crc=";
 
 /// The content of `meta.properties`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
+    /// The version of [`FORMAT`].
+    pub(crate) version: u32,
     pub(crate) node: NodeId,
     pub(crate) directory: DirectoryId,
     pub(crate) cluster: Option<ClusterId>,
@@ -36,13 +42,8 @@ pub(crate) enum MetaError {
     Missing(&'static str),
     #[error("{0} cannot be read")]
     Invalid(&'static str),
-    #[error(
-        "format version {0} was written by an older build of Quorate and cannot be upgraded; run that \
-         build, or start all nodes with empty data directories"
-    )]
-    Obsolete(u32),
-    #[error("this version of Quorate does not support format version {0}; upgrade it")]
-    Unsupported(u32),
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
     #[error(
         "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
          whole data directory so that the node joins as a new member"
@@ -53,8 +54,8 @@ pub(crate) enum MetaError {
 impl Meta {
     pub(crate) fn to_text(self) -> String {
         let mut text = format!(
-            "version={FORMAT}\nnode.id={}\ndirectory.id={}\n",
-            self.node, self.directory
+            "version={}\nnode.id={}\ndirectory.id={}\n",
+            self.version, self.node, self.directory
         );
         if let Some(cluster) = self.cluster {
             text.push_str(&format!("cluster.id={cluster}\n"));
@@ -64,10 +65,16 @@ impl Meta {
         text
     }
 
+    /// Atomically and durably replaces the file.
+    pub(crate) fn write<D: Dir>(self, dir: &D) -> io::Result<()> {
+        replace_file(dir, ".", META, self.to_text().as_bytes())
+    }
+
     /// Parses the file.
     ///
     /// The last line is the CRC-32C of the lines before it. Without it, an ID with one changed digit would be accepted,
-    /// and the node would run under the wrong identity.
+    /// and the node would run under the wrong identity. Every version has that line, so that damage is not mistaken
+    /// for another version.
     pub(crate) fn from_text(text: &str) -> Result<Self, MetaError> {
         let value = |key: &str| {
             text.lines()
@@ -81,19 +88,16 @@ impl Meta {
         let version: u32 = required("version")?
             .parse()
             .map_err(|_| parse_error("version"))?;
-        if version < FORMAT {
-            return Err(MetaError::Obsolete(version));
-        }
-        if version > FORMAT {
-            return Err(MetaError::Unsupported(version));
-        }
 
         let body = text.find(CRC_KEY).map_or(text, |at| &text[..at]);
         if text[body.len()..] != format!("{CRC_KEY}{:08x}\n", crc(body.as_bytes())) {
             return Err(MetaError::Checksum);
         }
 
+        FORMAT.check(version)?;
+
         Ok(Self {
+            version,
             node: required("node.id")?
                 .parse()
                 .map_err(|_| parse_error("node.id"))?,
@@ -267,6 +271,7 @@ mod tests {
     #[test]
     fn the_identity_is_never_read_from_a_changed_file() {
         let meta = Meta {
+            version: FORMAT.oldest,
             node: NodeId::new(3),
             directory: DirectoryId::from_bytes([7; 16]),
             cluster: Some(ClusterId::from_bytes([9; 16])),

@@ -8,10 +8,9 @@ use nix::fcntl::Flock;
 use quorate_types::{ClusterId, DirectoryId, NodeId, RaftIndex};
 
 use crate::directory::identity::{META, Meta, SEEN, read_seen};
-use crate::directory::lock;
+use crate::directory::{format_6, lock};
 use crate::error::{LogError, at};
 use crate::fs::os::OsDir;
-use crate::fs::replace_file;
 
 /// A locked data directory. Unlike [`DataDirectory`](crate::DataDirectory), opening it does not count as a start, so a
 /// recovery that is refused leaves the directory unchanged.
@@ -77,6 +76,14 @@ impl StoppedDirectory {
         self.seen
     }
 
+    /// Like [`DataDirectory::migrate`](crate::DataDirectory::migrate).
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn migrate(&mut self, level: u32) -> Result<(), LogError> {
+        format_6::migrate(&OsDir::new(&self.root), &mut self.meta, level).map_err(at(META))
+    }
+
     /// Atomically and durably moves the directory to another cluster.
     ///
     /// # Errors
@@ -86,8 +93,7 @@ impl StoppedDirectory {
             cluster: Some(cluster),
             ..self.meta
         };
-        let dir = OsDir::new(&self.root);
-        replace_file(&dir, ".", META, meta.to_text().as_bytes()).map_err(at(META))?;
+        meta.write(&OsDir::new(&self.root)).map_err(at(META))?;
         self.meta = meta;
         Ok(())
     }

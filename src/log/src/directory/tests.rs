@@ -17,24 +17,52 @@ fn partition() -> TopicPartition {
 }
 
 #[test]
-fn a_directory_of_an_older_build_is_refused_and_left_unchanged() {
+fn a_directory_of_another_build_is_refused_and_left_unchanged() {
+    for (version, expected) in [
+        (4, "directory format 4 is older than any released format"),
+        (99, "directory format 99 is newer than this version"),
+    ] {
+        let root = TempDir::new().unwrap();
+        let body = format!("version={version}\nnode.id=1\n");
+        let crc = crate::partition::checkpoint::crc(body.as_bytes());
+        let text = format!("{body}crc={crc:08x}\n");
+        let path = root.path().join(crate::directory::identity::META);
+        fs::write(&path, &text).unwrap();
+        let partition = root.path().join("logs/orders-0");
+        fs::create_dir_all(&partition).unwrap();
+        fs::write(partition.join("00000000000000000000.log"), "").unwrap();
+
+        for error in [
+            DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE).err(),
+            crate::StoppedDirectory::open(root.path(), NodeId::new(1)).err(),
+            crate::Offline::open(root.path()).err(),
+            crate::Offline::open(&partition).err(),
+        ] {
+            let message = error.unwrap().to_string();
+            assert!(message.contains(expected), "{message}");
+        }
+        assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    }
+}
+
+#[test]
+fn a_partition_that_was_copied_out_of_a_newer_directory_is_not_called_damaged() {
+    use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions, crc};
+
     let root = TempDir::new().unwrap();
-    let body = "version=2\nnode.id=1\ndirectory.id=07070707-0707-0707-0707-070707070707\n";
-    let crc = crate::partition::checkpoint::crc(body.as_bytes());
-    let text = format!("{body}crc={crc:08x}\n");
-    let path = root.path().join(crate::directory::identity::META);
-    fs::write(&path, &text).unwrap();
+    fs::write(root.path().join("00000000000000000000.log"), "").unwrap();
+    let mut record = Positions::default().encode();
+    record[0] = 2;
+    let checksum = crc(&record[..28]);
+    record[28..].copy_from_slice(&checksum.to_be_bytes());
+    fs::write(root.path().join(CHECKPOINT_FILE), record).unwrap();
 
-    let Err(error) = DataDirectory::open(root.path(), NodeId::new(1), Delays::NONE) else {
-        panic!("the directory was opened");
-    };
+    let message = crate::Offline::open(root.path()).unwrap_err().to_string();
 
-    let message = error.to_string();
     assert!(
-        message.contains("version 2 was written by an older build"),
+        message.contains("checkpoint format 2 is newer"),
         "{message}"
     );
-    assert_eq!(fs::read_to_string(&path).unwrap(), text);
 }
 
 #[test]

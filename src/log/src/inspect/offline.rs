@@ -9,7 +9,7 @@ use nix::fcntl::{Flock, FlockArg};
 use quorate_types::TopicPartition;
 
 use crate::directory::LOCK;
-use crate::directory::identity::META;
+use crate::directory::identity::{META, Meta, MetaError};
 use crate::directory::replay::read_journal;
 use crate::directory::state::{LOGS, parse_name};
 use crate::error::{LogError, at};
@@ -19,6 +19,7 @@ use crate::inspect::finding::{Findings, Severity};
 use crate::journal::contents::JournalContents;
 use crate::journal::key::JOURNAL_FILE;
 use crate::journal::restored::RestoredDir;
+use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::segment::file::SegmentFile;
 
 /// What a path refers to.
@@ -64,12 +65,27 @@ fn is_data_directory(path: &Path) -> bool {
     path.join(META).is_file() || (path.join(LOGS).is_dir() && path.join("metadata").is_dir())
 }
 
+/// Fails if a data directory belongs to another build. A file that is damaged or missing is left to the inspection.
+fn check_directory_format(data_dir: &Path) -> Result<(), LogError> {
+    match fs::read_to_string(data_dir.join(META)).map(|text| Meta::from_text(&text)) {
+        Ok(Err(MetaError::Format(format))) => Err(format.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`check_directory_format`], for a partition that was copied out of its data directory.
+fn check_partition_format(folder: &Path) -> Result<(), LogError> {
+    let checkpoint = fs::read(folder.join(CHECKPOINT_FILE)).unwrap_or_default();
+    Ok(Positions::check_format(&checkpoint)?)
+}
+
 impl Offline {
     /// Determines what `path` refers to, and locks the data directory that it is or belongs to.
     ///
     /// # Errors
     /// [`LogError::Directory`] if the path does not exist or cannot be read, if a node is running
     /// on it, or if it is not a data directory, a partition's directory or a segment.
+    /// [`LogError::Format`] if it belongs to another build.
     pub fn open(path: &Path) -> Result<Self, LogError> {
         let canonical = fs::canonicalize(path).map_err(|error| {
             directory_error(
@@ -101,6 +117,7 @@ impl Offline {
         };
 
         if segment.is_none() && is_data_directory(&canonical) {
+            check_directory_format(path)?;
             let lock = lock(path)?;
             let journal = read_journal(&OsDir::new(path))?;
             return Ok(Self::new(
@@ -124,6 +141,10 @@ impl Offline {
         let data_dir = logs_dir
             .and_then(Path::parent)
             .filter(|data_dir| is_data_directory(data_dir));
+        match data_dir {
+            Some(data_dir) => check_directory_format(data_dir)?,
+            None => check_partition_format(&canonical)?,
+        }
         let lock = data_dir.map(lock).transpose()?.flatten();
         let journal = match data_dir {
             Some(data_dir) => read_journal_of_partition(data_dir, &canonical)?,

@@ -4,11 +4,17 @@
 //! is the valid one. A checkpoint therefore needs no sync of its own, because the next flush covers it. All other files
 //! are replaced as a whole.
 
-use quorate_types::Offset;
+use quorate_types::{Offset, StoredFormat, UnsupportedFormat};
 
 pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
 
+/// A new version also needs a new format of the directory, so a node never meets one that it does not know.
 const VERSION: u8 = 1;
+const FORMAT: StoredFormat = StoredFormat {
+    name: "checkpoint",
+    oldest: 1,
+    newest: VERSION as u32,
+};
 
 /// The size in bytes of one record in the `checkpoint` file.
 pub(crate) const POSITIONS_LEN: usize = 32;
@@ -64,6 +70,15 @@ impl Positions {
     pub(crate) fn last_of(file: &[u8]) -> Option<Self> {
         let (records, _) = file.as_chunks::<POSITIONS_LEN>();
         records.iter().rev().find_map(|record| Self::decode(record))
+    }
+
+    /// Fails if a `checkpoint` file has an intact record of another build.
+    pub(crate) fn check_format(file: &[u8]) -> Result<(), UnsupportedFormat> {
+        let (records, _) = file.as_chunks::<POSITIONS_LEN>();
+        records
+            .iter()
+            .filter(|record| record[28..] == crc(&record[..28]).to_be_bytes())
+            .try_for_each(|record| FORMAT.check(u32::from(record[0])))
     }
 
     /// Whether a `checkpoint` file has a record that is not intact. A power loss can preserve the file's length without

@@ -1,11 +1,14 @@
 //! Sets the ID and feature level of a new cluster, and raises the level (M7).
 
+mod level_2;
+
 use quorate_types::words::nodes;
 use quorate_types::{ClusterId, ErrorCode};
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
+use crate::features::LEVEL_2;
 use crate::image::broker::BrokerState;
 
 impl PendingImage<'_> {
@@ -19,7 +22,9 @@ impl PendingImage<'_> {
             None => {
                 self.creates_cluster = true;
                 self.image.cluster_id = Some(id);
-                self.image.feature_level = self.image.feature_level.max(level);
+                if level > self.image.feature_level {
+                    self.raise_level(level);
+                }
             }
         }
         Outcome::Done
@@ -49,14 +54,23 @@ impl PendingImage<'_> {
             return refusal;
         }
 
-        self.image.feature_level = level;
-        self.track_upgrade();
         self.emit(
             EventSubject::Cluster,
             EventKind::FeatureLevelRaised(level),
             self.request_reason.clone(),
         );
+        self.raise_level(level);
         Outcome::Done
+    }
+
+    /// Sets a higher level, and runs the migration of each level that this reaches. They are part of the entry, so a node
+    /// that is interrupted repeats them when it applies the entry again.
+    fn raise_level(&mut self, level: u32) {
+        let previous = std::mem::replace(&mut self.image.feature_level, level);
+        if previous < LEVEL_2 && level >= LEVEL_2 {
+            self.migrate_to_level_2();
+        }
+        self.track_upgrade();
     }
 
     /// Refuses a level that some broker does not support. A broker that is down counts too, because its binary may have
@@ -217,6 +231,28 @@ mod tests {
 
         cluster.run(Command::SetFeature { level: 2 });
         assert_eq!(cluster.image.upgrade_started_at(), None);
+    }
+
+    #[test]
+    fn a_new_cluster_has_no_unfinished_upgrade_even_if_its_brokers_registered_first() {
+        let mut cluster = Cluster::of_three();
+        cluster.run(Command::BootstrapCluster {
+            cluster_id: ClusterId::from_bytes([1; 16]),
+            level: MAX_LEVEL,
+        });
+        assert_eq!(cluster.image.feature_level(), MAX_LEVEL);
+        assert_eq!(cluster.image.upgrade_started_at(), None);
+    }
+
+    #[test]
+    fn the_format_of_an_image_rises_with_its_level() {
+        let mut cluster = Cluster::of_three();
+        assert_eq!(cluster.image.encode()[0], 16);
+
+        cluster.run(Command::SetFeature { level: 2 });
+        let snapshot = cluster.image.encode();
+        assert_eq!(snapshot[0], 17);
+        assert_eq!(MetadataImage::decode(&snapshot).unwrap(), cluster.image);
     }
 
     #[test]

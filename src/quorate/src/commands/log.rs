@@ -9,7 +9,7 @@ mod verify;
 
 use std::path::Path;
 
-use quorate_log::Offline;
+use quorate_log::{LogError, Offline};
 
 use crate::commands::log::args::LogCommand;
 use crate::commands::log::object::ObjectFile;
@@ -23,15 +23,10 @@ pub(crate) fn run(global: &Global, command: LogCommand) -> Outcome {
             Some(object) => dump::run_on_object(&object, &args, global.output),
             None => dump::run(&open(&args.path)?, &args, global.output),
         },
-        LogCommand::Verify(args) => {
-            if args.test_next_level {
-                quorate_metadata::claim_next_level();
-            }
-            match open_object(&args.path)? {
-                Some(object) => verify::run_on_object(&object, &args.path, global.output),
-                None => verify::run(&open(&args.path)?, &args.path, global.output),
-            }
-        }
+        LogCommand::Verify(args) => match open_object(&args.path)? {
+            Some(object) => verify::run_on_object(&object, &args.path, global.output),
+            None => verify::run(&open(&args.path)?, &args.path, global.output),
+        },
     }
 }
 
@@ -43,7 +38,11 @@ fn open_object(path: &Path) -> Result<Option<ObjectFile>, Failure> {
 /// Opens a data directory, a partition's directory or a segment.
 fn open(path: &Path) -> Result<Offline, Failure> {
     Offline::open(path).map_err(|error| {
-        Failure::new(format!("cannot read {}", path.display()), error).hint(
+        let failure = Failure::new(format!("cannot read {}", path.display()), &error);
+        if let LogError::Format(_) = error {
+            return failure;
+        }
+        failure.hint(
             "specify the data directory of a stopped node, a partition directory under `logs`, \
              a segment file, or the file of an object from the object store",
         )

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::{Client, ClientError, ClientOptions, Credentials};
+use quorate_metadata::MAX_LEVEL;
 use quorate_proto::v1::BrokerState;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use tokio::time::{interval, timeout};
@@ -29,6 +30,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time for the other nodes of a new cluster to join, once its quorum has formed.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Each attempt to finish an upgrade is an entry of the metadata log.
+const UPGRADE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which a slow startup reports what the nodes are doing.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -119,6 +122,15 @@ pub(crate) async fn make_ready(
         }
         // A node that the user kills during the start never joins, so this wait may end without it.
         let _ = timeout(JOIN_TIMEOUT, wait_for_all_nodes(&client, nodes)).await;
+        if timeout(JOIN_TIMEOUT, finish_upgrade(&client))
+            .await
+            .is_err()
+        {
+            output::notice(
+                "warning: not all nodes are up; if the data is from an earlier version, run \
+                 `quorate cluster upgrade finish` when they are",
+            );
+        }
 
         // The demo topic comes last, so that --topic can choose its number of partitions.
         let requested = topics
@@ -213,6 +225,28 @@ async fn wait_for_all_nodes(client: &Client, nodes: u32) {
         let active_brokers = brokers.filter(|broker| broker.state() == BrokerState::Active);
         if active_brokers.count() >= nodes as usize || !cluster.topics.is_empty() {
             return;
+        }
+    }
+}
+
+/// Raises the feature level of a cluster that an earlier version has created. The quorum refuses that until every node has
+/// registered with this version.
+async fn finish_upgrade(client: &Client) {
+    let mut ticker = interval(UPGRADE_RETRY_INTERVAL);
+    loop {
+        ticker.tick().await;
+        let Ok(cluster) = client.describe_nodes().await else {
+            continue;
+        };
+        let level = cluster.feature_level;
+        if level >= MAX_LEVEL {
+            return;
+        }
+
+        if client.set_feature(MAX_LEVEL).await.is_ok() {
+            return output::notice(format!(
+                "upgraded the data from feature level {level} to {MAX_LEVEL}; earlier versions can no longer open it"
+            ));
         }
     }
 }

@@ -202,6 +202,7 @@ impl Voter {
             incarnation,
             cluster_id: self.cluster_id,
             seen: self.seen(),
+            data_directory: std::sync::Weak::new(),
             path: self.path(),
             controllers: controllers.clone(),
             advertise: advertise.clone(),

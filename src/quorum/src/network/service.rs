@@ -18,11 +18,11 @@ use quorate_proto::internal::check_in_reply::Objection;
 use quorate_proto::internal::propose_reply;
 use quorate_proto::internal::raft_server::{Raft as RaftRpc, RaftServer};
 use quorate_types::NodeId;
-use serde::Serialize;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::codec::{self, SnapshotHead};
+use crate::codec;
+use crate::codec::raft_json::{AsJson, SnapshotHead};
 use crate::core::{ConfirmError, Core, Leader, WriteResult};
 use crate::ids::{Peer, RaftId, TypeConfig};
 use crate::membership::check_in::{
@@ -242,7 +242,7 @@ fn raft_stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
-fn reply<T: Serialize>(value: &T) -> Response<proto::RaftReply> {
+fn reply<T: AsJson>(value: &T) -> Response<proto::RaftReply> {
     Response::new(proto::RaftReply {
         payload: codec::to_json(value).into(),
     })

@@ -1,13 +1,11 @@
 //! The backup file of `quorate cluster backup` (OPS-32). It has the format of [`image_file`].
 
-use quorate_metadata::{MetadataImage, WriterId};
+use quorate_metadata::{CodecError, ImageError, MetadataImage, WriterId};
 use quorate_types::{ClusterId, RaftIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::recovery::error::RecoverError;
-use crate::store::image_file;
-
-const MAGIC: &[u8; 8] = b"QRBACK\0\x01";
+use crate::store::image_file::{self, ImageFileError};
 
 #[derive(Serialize, Deserialize)]
 struct BackupHeader {
@@ -27,7 +25,7 @@ pub struct Backup {
 
 impl Backup {
     /// The first bytes of a backup file of any version.
-    pub const PREFIX: &[u8] = MAGIC.split_at(MAGIC.len() - 1).0;
+    pub const PREFIX: &[u8] = b"QRBACK\0";
 
     /// The folder of a cluster's backups in the object store.
     pub fn folder(cluster: ClusterId) -> String {
@@ -57,24 +55,36 @@ impl Backup {
             taken_at_ms: taken_at.millis(),
         };
         let mut file = Vec::new();
-        image_file::write(&mut file, MAGIC, &header, &image.for_backup().encode())
-            .expect("writing to memory cannot fail");
+        image_file::write(
+            &mut file,
+            Self::PREFIX,
+            &header,
+            &image.for_backup().encode(),
+        )
+        .expect("writing to memory cannot fail");
         file
     }
 
     /// Verifies and parses the content of a backup file.
     ///
     /// # Errors
-    /// [`RecoverError::Backup`] if the file is damaged, is not a backup, or is from an unsupported version.
+    /// [`RecoverError::Backup`] if the file is damaged or is not a backup, and [`RecoverError::BackupFormat`] if it
+    /// belongs to another build.
     pub fn decode(file: &[u8]) -> Result<Self, RecoverError> {
         let unusable = |why: &dyn std::fmt::Display| RecoverError::Backup(why.to_string());
-        if !file.starts_with(MAGIC) {
+        if !file.starts_with(Self::PREFIX) {
             return Err(unusable(&"it does not begin like a backup of Quorate"));
         }
 
         let (header, image): (BackupHeader, _) =
-            image_file::parse(file, MAGIC).map_err(|error| unusable(&error))?;
-        let image = MetadataImage::decode(image).map_err(|error| unusable(&error))?;
+            image_file::parse(file, Self::PREFIX).map_err(|error| match error {
+                ImageFileError::Format(format) => RecoverError::BackupFormat(format),
+                error => unusable(&error),
+            })?;
+        let image = MetadataImage::decode(image).map_err(|error| match error {
+            ImageError::Codec(CodecError::Format(format)) => RecoverError::BackupFormat(format),
+            error => unusable(&error),
+        })?;
         let cluster = image.cluster_id();
         Ok(Self {
             cluster: cluster.ok_or_else(|| unusable(&"it names no cluster"))?,

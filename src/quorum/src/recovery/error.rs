@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_log::LogError;
 use quorate_metadata::LogId;
 use quorate_types::words::{nodes, with_commas};
-use quorate_types::{ClusterId, Endpoint, NodeId};
+use quorate_types::{ClusterId, Endpoint, NodeId, UnsupportedFormat};
 
 /// Formats a position in the metadata log: `entry 81,204 of term 7`.
 pub fn describe_entry(id: LogId) -> String {
@@ -34,6 +34,9 @@ pub enum RecoverError {
     /// The file is not an intact backup.
     #[error("the backup cannot be used: {0}")]
     Backup(String),
+    /// The backup is intact, but another build has written it.
+    #[error("the backup cannot be used: {0}")]
+    BackupFormat(UnsupportedFormat),
     /// The backup and the data directory belong to unrelated clusters.
     #[error("the backup is of cluster {theirs}, but this data directory belongs to cluster {ours}")]
     ForeignBackup {
@@ -149,6 +152,7 @@ impl RecoverError {
             Self::Credentials(_) => "set --tls-dir to the node's certificate directory",
             Self::Invalid(_) => "`quorate recover` without other flags lists the cluster's nodes",
             Self::Backup(_) => "use another file that `quorate cluster backup` has written",
+            Self::BackupFormat(_) => "restore it with the version of Quorate that has written it",
             Self::ForeignBackup { .. } => "use a backup of this cluster, or check --data-dir",
             Self::OlderBackup { .. } => {
                 "omit --image to use the node's own metadata. To discard it instead, first move the folder \

@@ -90,6 +90,9 @@ pub(crate) fn replace(
 ) -> Result<RecoveredNode, RecoverError> {
     let cluster = image.cluster_id();
     let cluster = cluster.expect("an image with a former cluster has an id");
+    directory
+        .migrate(image.feature_level())
+        .map_err(io::Error::other)?;
     let former_metadata = replace_folder(directory, me, snapshot)?;
 
     // The node can no longer start in the old cluster, which would miss these logs.

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::codec::raft_json::AsJson;
 use crate::codec::{self, decode_entry};
 use crate::ids::{Entry, RaftLogId, Vote};
 use crate::store::promise_file::{PROMISE_FILE, Promise, PromiseFile};
@@ -445,7 +446,7 @@ impl Disk {
         Ok(())
     }
 
-    fn mark<T: serde::de::DeserializeOwned>(&self, name: &[u8]) -> io::Result<Option<T>> {
+    fn mark<T: AsJson>(&self, name: &[u8]) -> io::Result<Option<T>> {
         self.marks
             .get(name)
             .map_err(sled_error)?

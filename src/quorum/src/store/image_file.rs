@@ -1,23 +1,43 @@
-//! The file format that snapshots and backups share: a magic number, the length of the header, the header as JSON, the
-//! length of the image, the encoded image, and the XXH3-64 of everything before it. Numbers are big-endian.
+//! The file format that snapshots and backups share: a magic number, a version byte, the length of the header, the header
+//! as JSON, the length of the image, the encoded image, and the XXH3-64 of everything before it. Numbers are big-endian.
+//!
+//! Every version ends with that checksum, so that damage is not mistaken for another version.
 
 use std::io::{self, Write};
 
+use quorate_types::{StoredFormat, UnsupportedFormat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::codec;
+const VERSION: u8 = 1;
+const FORMAT: StoredFormat = StoredFormat {
+    name: "metadata file",
+    oldest: 1,
+    newest: VERSION as u32,
+};
+
+/// Why a snapshot or a backup cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImageFileError {
+    #[error("it is damaged or incomplete")]
+    Damaged,
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
+    #[error(transparent)]
+    Header(#[from] serde_json::Error),
+}
 
 pub(crate) fn write(
     out: &mut impl Write,
-    magic: &[u8; 8],
+    magic: &[u8],
     header: &impl Serialize,
     image: &[u8],
 ) -> io::Result<()> {
-    let header = codec::to_json(header);
-    let parts: [&[u8]; 5] = [
+    let header = serde_json::to_vec(header)?;
+    let parts: [&[u8]; 6] = [
         magic,
+        &[VERSION],
         &(header.len() as u64).to_be_bytes(),
         &header,
         &(image.len() as u64).to_be_bytes(),
@@ -35,21 +55,25 @@ pub(crate) fn write(
 /// Verifies the checksum, and returns the header and the encoded image.
 pub(crate) fn parse<'a, H: DeserializeOwned>(
     bytes: &'a [u8],
-    magic: &[u8; 8],
-) -> io::Result<(H, &'a [u8])> {
-    let torn = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged or incomplete");
-    let (body, checksum) = bytes.split_last_chunk::<8>().ok_or_else(torn)?;
-    if xxh3_64(body) != u64::from_be_bytes(*checksum) {
-        return Err(torn());
-    }
+    magic: &[u8],
+) -> Result<(H, &'a [u8]), ImageFileError> {
+    use ImageFileError::Damaged;
 
-    let parts = body.strip_prefix(magic).ok_or_else(torn)?;
-    let (header, after_header) = split_part(parts).ok_or_else(torn)?;
-    let (image, rest) = split_part(after_header).ok_or_else(torn)?;
-    if !rest.is_empty() {
-        return Err(torn());
+    let (body, checksum) = bytes.split_last_chunk::<8>().ok_or(Damaged)?;
+    if xxh3_64(body) != u64::from_be_bytes(*checksum) {
+        return Err(Damaged);
     }
-    Ok((codec::from_json(header)?, image))
+    let Some([version, parts @ ..]) = body.strip_prefix(magic) else {
+        return Err(Damaged);
+    };
+    FORMAT.check(u32::from(*version))?;
+
+    let (header, after_header) = split_part(parts).ok_or(Damaged)?;
+    let (image, rest) = split_part(after_header).ok_or(Damaged)?;
+    if !rest.is_empty() {
+        return Err(Damaged);
+    }
+    Ok((serde_json::from_slice(header)?, image))
 }
 
 fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {

@@ -18,6 +18,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+use crate::codec::raft_json::{AsJson, LogIdJson, VoteJson};
 use crate::ids::{RaftLogId, Vote};
 
 pub(crate) const PROMISE_FILE: &str = "promised";
@@ -26,10 +27,34 @@ const RECORD_BYTES: usize = 1024;
 const HEADER_BYTES: usize = 16;
 
 /// The vote and the last entry on which other members rely.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Promise {
     pub(crate) vote: Option<Vote>,
     pub(crate) last: Option<RaftLogId>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PromiseJson {
+    vote: Option<VoteJson>,
+    last: Option<LogIdJson>,
+}
+
+impl AsJson for Promise {
+    type Json = PromiseJson;
+
+    fn to_json(&self) -> PromiseJson {
+        PromiseJson {
+            vote: self.vote.to_json(),
+            last: self.last.to_json(),
+        }
+    }
+
+    fn from_json(json: PromiseJson) -> io::Result<Self> {
+        Ok(Self {
+            vote: AsJson::from_json(json.vote)?,
+            last: AsJson::from_json(json.last)?,
+        })
+    }
 }
 
 pub(crate) struct PromiseFile {

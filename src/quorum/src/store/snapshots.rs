@@ -11,10 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::codec::raft_json::AsJson;
 use crate::ids::SnapshotMeta;
-use crate::store::image_file;
+use crate::store::image_file::{self, ImageFileError};
 
-const MAGIC: &[u8; 8] = b"QRSNAP\0\x01";
+const MAGIC: &[u8] = b"QRSNAP\0";
 const PREFIX: &str = "snapshot-";
 const UNFINISHED: &str = "unfinished";
 
@@ -85,6 +86,7 @@ impl Snapshots {
         for path in self.files()? {
             match StoredSnapshot::parse(fs::read(&path)?) {
                 Ok(snapshot) => return Ok(Some(snapshot)),
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "ignoring a damaged snapshot");
                 }
@@ -136,15 +138,18 @@ fn position_in_name(name: &str) -> Option<(u64, u64)> {
 impl StoredSnapshot {
     /// Writes the snapshot in the format of its file.
     pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
-        image_file::write(out, MAGIC, &self.meta, &self.image)
+        image_file::write(out, MAGIC, &self.meta.to_json(), &self.image)
     }
 
     /// Parses the content of a snapshot file.
     pub(crate) fn parse(file: Vec<u8>) -> io::Result<Self> {
         let file = Bytes::from(file);
-        let (meta, image) = image_file::parse(&file, MAGIC)?;
+        let (meta, image) = image_file::parse(&file, MAGIC).map_err(|error| match error {
+            ImageFileError::Format(_) => io::Error::new(io::ErrorKind::Unsupported, error),
+            _ => io::Error::new(io::ErrorKind::InvalidData, error),
+        })?;
         Ok(Self {
-            meta,
+            meta: SnapshotMeta::from_json(meta)?,
             image: file.slice_ref(image),
         })
     }

@@ -3,16 +3,19 @@
 //!
 //! Invariant: an entry that this version cannot read, or a feature level that it does not support, stops the node.
 //! Otherwise its image would diverge from those of the other nodes (M7).
+//!
+//! Invariant: the data directory has the format of an image's level before that image is published or saved (OPS-24).
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use quorate_metadata::{ClusterEvent, LogId, MetadataImage, check_level};
+use quorate_log::DataDirectory;
+use quorate_metadata::{ClusterEvent, LogId, MIN_LEVEL, MetadataImage, check_level};
 use quorate_types::{RaftIndex, Term};
 
 use crate::codec::outcomes;
@@ -30,6 +33,10 @@ pub(crate) struct StateMachine {
     membership: StoredMembership,
     snapshots: Snapshots,
     view: Arc<View>,
+    /// Dangling while a tool applies a copy of the log.
+    data_directory: Weak<DataDirectory>,
+    /// The highest feature level for which this process has migrated the directory.
+    migrated_level: u32,
 }
 
 pub(crate) fn to_log_id(id: &RaftLogId) -> LogId {
@@ -65,8 +72,33 @@ impl StateMachine {
             membership: meta.last_membership,
             snapshots,
             view: view.clone(),
+            data_directory: Weak::new(),
+            migrated_level: MIN_LEVEL,
         };
         Ok((machine, view))
+    }
+
+    /// Keeps the format of a data directory in step with the feature level from now on. A recovery may have left the
+    /// directory behind the level of its snapshot.
+    pub(crate) async fn start_migrating(
+        &mut self,
+        data_directory: Weak<DataDirectory>,
+    ) -> io::Result<()> {
+        self.data_directory = data_directory;
+        self.migrate_directory(self.image.feature_level()).await
+    }
+
+    async fn migrate_directory(&mut self, level: u32) -> io::Result<()> {
+        if level > self.migrated_level
+            && let Some(directory) = self.data_directory.upgrade()
+        {
+            tokio::task::spawn_blocking(move || directory.migrate(level))
+                .await?
+                .map_err(io::Error::other)
+                .inspect_err(|error| self.report(error))?;
+            self.migrated_level = level;
+        }
+        Ok(())
     }
 
     /// The last entry in the image.
@@ -159,6 +191,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             responses.extend(responder.map(|caller| (caller, reply)));
         }
 
+        self.migrate_directory(self.image.feature_level()).await?;
+
         // Publish before responding, so that a proposer finds its change in the image.
         self.view.publish(&self.image, events, hashes);
         for (responder, reply) in responses {
@@ -191,6 +225,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .await
             .map_err(io::Error::other)?
             .inspect_err(|error| self.report(error))?;
+        self.migrate_directory(image.feature_level()).await?;
         self.view
             .snapshot_bytes
             .store(snapshot.len() as u64, Relaxed);

@@ -10,10 +10,17 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use quorate_metadata::{RemoteTotals, WriterId};
 use quorate_record::{AbortedTransaction, BatchHeader};
-use quorate_types::{LeaderEpoch, Offset, ProducerId, Timestamp};
+use quorate_types::{LeaderEpoch, Offset, ProducerId, StoredFormat, Timestamp, UnsupportedFormat};
 
 /// The first bytes of an object. The digit is the version of the format.
-pub const OBJECT_MAGIC: &[u8; 8] = b"quorobj2";
+const OBJECT_MAGIC: &[u8; 8] = b"quorobj2";
+/// The first bytes of an object of any version.
+pub const OBJECT_PREFIX: &[u8] = OBJECT_MAGIC.split_at(OBJECT_MAGIC.len() - 1).0;
+const FORMAT: StoredFormat = StoredFormat {
+    name: "object",
+    oldest: 2,
+    newest: 2,
+};
 
 const CRC_LEN: usize = 4;
 const TOTALS_LEN: usize = 36;
@@ -41,6 +48,9 @@ pub enum ObjectDefect {
     /// The magic number is wrong.
     #[error("it has an unknown format")]
     UnknownFormat,
+    /// Another build has written the object.
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
     /// The index contradicts the head.
     #[error("its blocks do not cover its offsets")]
     MissingBlocks,
@@ -142,11 +152,29 @@ impl ObjectHead {
         out.put_u32(crc(out));
     }
 
+    /// Fails if the first bytes of an object name another version of the format. The size of the head, and so the place of
+    /// its CRC, depends on that version.
+    ///
+    /// # Errors
+    /// [`UnsupportedFormat`].
+    pub fn check_format(bytes: &[u8]) -> Result<(), UnsupportedFormat> {
+        let Some([digit @ b'0'..=b'9', rest @ ..]) = bytes.strip_prefix(OBJECT_PREFIX) else {
+            return Ok(());
+        };
+
+        FORMAT.check(u32::from(digit - b'0')).or_else(|error| {
+            // If the head is intact with this build's digit, the digit itself is damaged.
+            let head = [OBJECT_MAGIC, &rest[..rest.len().min(Self::LEN)]].concat();
+            checked(&head, Self::LEN, "head").map(drop).or(Err(error))
+        })
+    }
+
     /// Decodes the head from the first bytes of an object.
     ///
     /// # Errors
     /// [`ObjectDefect`].
     pub fn decode(bytes: &[u8]) -> Result<Self, ObjectDefect> {
+        Self::check_format(bytes)?;
         let body = checked(bytes, Self::LEN, "head")?;
         let mut body = body
             .strip_prefix(OBJECT_MAGIC)

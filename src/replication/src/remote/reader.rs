@@ -16,7 +16,7 @@ use quorate_types::{Bug, Offset, PartitionId, Timestamp, is_injected};
 
 use crate::read::fetch::OffsetPosition;
 use crate::remote::object::{
-    BlockEntry, ObjectHead, ObjectIndex, ObjectPlan, encode_object, path_checksum,
+    BlockEntry, ObjectDefect, ObjectHead, ObjectIndex, ObjectPlan, encode_object, path_checksum,
 };
 use crate::remote::store::{ObjectStore, StoreError};
 
@@ -141,6 +141,9 @@ impl<S: ObjectStore> RemoteReader<'_, S> {
                 "another cluster has written it".to_owned()
             }
             Ok(head) => return Ok(head),
+            Err(ObjectDefect::Format(format)) => {
+                return Err(StoreError::of_other_build(path, format));
+            }
             Err(defect) => defect.to_string(),
         };
         self.store.forget(&path);

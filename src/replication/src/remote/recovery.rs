@@ -15,7 +15,7 @@ use std::ops::Range;
 use quorate_metadata::{ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder, Writers};
 use quorate_types::PartitionId;
 
-use crate::remote::object::{ObjectHead, ObjectPlan};
+use crate::remote::object::{ObjectDefect, ObjectHead, ObjectPlan};
 use crate::remote::reader::RemoteReader;
 use crate::remote::store::{ObjectStore, StoreError};
 
@@ -124,9 +124,12 @@ impl<S: ObjectStore> LogSearch<'_, S> {
     /// Reads the head of the object with this path. `None` if another cluster has written it.
     async fn own_head(&self, path: String) -> Result<Option<ObjectHead>, StoreError> {
         let bytes = self.store.get(&path, 0..ObjectHead::LEN as u64).await?;
-        let head = ObjectHead::decode(&bytes).map_err(|defect| StoreError::Damaged {
-            path,
-            reason: defect.to_string(),
+        let head = ObjectHead::decode(&bytes).map_err(|defect| match defect {
+            ObjectDefect::Format(format) => StoreError::of_other_build(path, format),
+            _ => StoreError::Damaged {
+                path,
+                reason: defect.to_string(),
+            },
         })?;
         Ok(self.writers.contains(head.plan.writer).then_some(head))
     }

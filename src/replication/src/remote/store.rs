@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_metadata::ObjectName;
+use quorate_types::UnsupportedFormat;
 
 /// Why a request to the object store failed, or why its response is unusable. No message contains a credential.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,6 +34,12 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// The error for an intact object that another build has written.
+    pub(crate) fn of_other_build(path: String, format: UnsupportedFormat) -> Self {
+        let reason = format.to_string();
+        Self::Unavailable { path, reason }
+    }
+
     /// The path of the object that is missing, damaged or unavailable. `None` if the store itself has failed.
     pub fn path(&self) -> Option<&str> {
         match self {

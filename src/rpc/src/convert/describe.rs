@@ -237,6 +237,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
     v1::NodeDescription {
         node_id: report.node.get(),
         version: report.version,
+        feature_level: report.feature_level,
         started_ms: report.started.millis(),
         memory: report.memory,
         clock_offset_ms: report.clock_offset_ms,
@@ -271,6 +272,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
     NodeReport {
         node: NodeId::new(description.node_id),
         version: description.version,
+        feature_level: description.feature_level,
         started: Timestamp::from_millis(description.started_ms),
         memory: description.memory,
         clock_offset_ms: description.clock_offset_ms,

@@ -67,12 +67,12 @@ fn unknown_fields_and_formats_are_refused() {
     let mut changed = vec![bytes[0]];
     changed.extend(newer.into_bytes());
     assert!(Envelope::decode(&changed).is_err());
-    changed[0] = crate::codec::VERSION + 1;
+    changed[0] = u8::MAX;
     assert!(
         Envelope::decode(&changed)
             .unwrap_err()
             .to_string()
-            .contains(&format!("format {}", changed[0]))
+            .contains(&format!("format {} is newer", changed[0]))
     );
 }
 
@@ -88,7 +88,7 @@ fn an_entry_or_image_of_an_older_build_is_refused() {
     let snapshot_error = crate::MetadataImage::decode(&snapshot).unwrap_err();
     for error in [entry_error.to_string(), snapshot_error.to_string()] {
         assert!(
-            error.contains("format 3 was written by an older build"),
+            error.contains("format 3 is older than any released format"),
             "{error}"
         );
     }

@@ -11,9 +11,9 @@ use crate::{BrokerMark, Command, Delta, MetadataImage, Outcome, RegisterBroker};
 
 const RETENTION: &str = "retention.ms";
 const REMOTE: &str = "remote.storage.enable";
-const FOREVER: (&str, &str) = (RETENTION, "-1");
+pub(crate) const FOREVER: (&str, &str) = (RETENTION, "-1");
 const SECOND: (&str, &str) = (RETENTION, "1000");
-const WEEK_MS: Option<u64> = Some(604_800_000);
+pub(crate) const WEEK_MS: Option<u64> = Some(604_800_000);
 
 fn to_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -38,7 +38,7 @@ fn apply(cluster: &mut Cluster, command: Command) {
 }
 
 /// Starts or restarts a node whose configuration file has these defaults.
-fn start(cluster: &mut Cluster, id: u32, file: &[(&str, &str)]) {
+pub(crate) fn start(cluster: &mut Cluster, id: u32, file: &[(&str, &str)]) {
     let registration = RegisterBroker {
         topic_defaults: to_map(file),
         ..register(id, cluster.index + 2, id as u8, 1)
@@ -54,7 +54,7 @@ fn restart_all(cluster: &mut Cluster, file: &[(&str, &str)]) {
 }
 
 /// A new cluster with one node for each of `files`, and a topic without overrides.
-fn cluster_of(files: &[&[(&str, &str)]]) -> Cluster {
+pub(crate) fn cluster_of(files: &[&[(&str, &str)]]) -> Cluster {
     let mut cluster = Cluster::default();
     for (id, file) in (1..).zip(files) {
         start(&mut cluster, id, file);
@@ -63,7 +63,7 @@ fn cluster_of(files: &[&[(&str, &str)]]) -> Cluster {
     cluster
 }
 
-fn effective(cluster: &Cluster) -> &TopicSettings {
+pub(crate) fn effective(cluster: &Cluster) -> &TopicSettings {
     &cluster.image.topic(TOPIC).unwrap().settings
 }
 
@@ -175,6 +175,46 @@ fn a_safe_change_of_the_files_applies_once_all_nodes_have_it() {
 
     restart_all(&mut cluster, &[FOREVER, ("segment.ms", "5")]);
     assert_eq!(effective(&cluster).segment_ms, 5);
+}
+
+#[test]
+fn from_level_2_a_value_that_keeps_more_records_does_not_wait_for_the_other_nodes() {
+    for (name, old, new, is_adopted) in [
+        (RETENTION, "1000", "-1", true),
+        (RETENTION, "1000", "2000", true),
+        ("retention.bytes", "1000", "2000", true),
+        ("min.compaction.lag.ms", "1000", "2000", true),
+        ("delete.retention.ms", "1000", "2000", true),
+        ("cleanup.policy", "compact,delete", "delete", false),
+        (RETENTION, "2000", "1000", false),
+        ("cleanup.policy", "delete", "compact", false),
+        ("min.insync.replicas", "1", "2", false),
+        ("segment.ms", "1000", "2000", false),
+    ] {
+        let file = [(name, old)];
+        let mut cluster = cluster_of(&[&file, &file, &file]);
+        apply(&mut cluster, Command::SetFeature { level: 2 });
+        cluster.fence(3);
+
+        start(&mut cluster, 1, &[(name, new)]);
+
+        let expected = if is_adopted { new } else { old };
+        let configured = &cluster.image.topic_defaults().configured;
+        assert_eq!(configured[name], expected, "{name} from {old} to {new}");
+    }
+}
+
+#[test]
+fn a_size_limit_is_lifted_by_omission_only_on_a_majority_of_the_nodes() {
+    let file = [("retention.bytes", "1000")];
+    let mut cluster = cluster_of(&[&file, &file, &file]);
+    apply(&mut cluster, Command::SetFeature { level: 2 });
+
+    start(&mut cluster, 1, &[]);
+    assert_eq!(effective(&cluster).retention_bytes, Some(1_000));
+
+    start(&mut cluster, 2, &[]);
+    assert_eq!(effective(&cluster).retention_bytes, None);
 }
 
 #[test]

@@ -1,12 +1,12 @@
-//! Applies a recorded metadata log (`golden/log.jsonl`) and compares every image with the recorded
-//! one, byte for byte. A snapshot at any entry must not make a difference. Each line of the log is
-//! an entry with its log id, its envelope, its outcomes, and the rolling hash and the XXH3-64 of
-//! the encoded image after it. `golden/image.json` is the last image.
+//! Applies the recorded metadata logs in `golden` and compares every image with the recorded one, byte for byte. A
+//! snapshot at any entry must not make a difference. Each line of a `log.jsonl` is an entry with its log id, its
+//! envelope, its outcomes, and the rolling hash and the XXH3-64 of the encoded image after it. `image.json` is the
+//! last image.
 //!
-//! These tests fail if a change of the code changes what a recorded entry does, or how an entry or
-//! the image is written. Nodes of two versions would then have different images. If the change is
-//! intended and the format has not been released, record the log again and review the difference:
-//! `cargo test -p quorate-metadata --lib -- --ignored record_the_golden_log`.
+//! These tests fail if a change of the code changes what a recorded entry does, or how an entry or the image is written.
+//! Nodes of two versions would then have different images. The log of a released level is never recorded again. If
+//! only that of the unreleased level differs, and that is intended, record it and review the difference:
+//! `cargo test --lib -- --ignored record_the_golden_log`.
 //!
 //! Not covered: commands in another order than in the script ([`crate::codec::tests::golden_script`]).
 
@@ -19,7 +19,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
-/// The number of commands. Each must be in the log.
+/// The folder of the log that [`script`] writes, which raises the level to the highest one.
+const NEWEST_LOG: &str = "golden/level-2";
+/// The folder of each level's log.
+const LOGS: [&str; 2] = ["golden", NEWEST_LOG];
+/// The number of commands. Each must be in the newest log.
 const COMMANDS: usize = 46;
 
 fn number(command: &Command) -> usize {
@@ -84,10 +88,8 @@ struct Line {
     image: u64,
 }
 
-fn file(name: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "golden", name]
-        .iter()
-        .collect()
+fn file(folder: &str, name: &str) -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), folder, name].iter().collect()
 }
 
 fn text(encoded: &[u8]) -> &str {
@@ -114,8 +116,8 @@ fn apply(image: &mut MetadataImage, at: LogId, entry: Option<&Envelope>) -> Vec<
     }
 }
 
-fn recorded() -> Vec<(Line, Option<Envelope>)> {
-    let log = std::fs::read_to_string(file("log.jsonl")).expect("the golden log");
+fn recorded(folder: &str) -> Vec<(Line, Option<Envelope>)> {
+    let log = std::fs::read_to_string(file(folder, "log.jsonl")).expect("the golden log");
     let lines = log.lines().map(|json| {
         let line: Line = serde_json::from_str(json).expect("a line of the golden log");
         let entry = entry(&line);
@@ -132,23 +134,30 @@ fn check(image: &mut MetadataImage, line: &Line, entry: Option<&Envelope>) {
     assert_eq!(xxh3_64(&encoded), line.image, "{:?} {entry:?}", line.at);
 }
 
-fn check_last(image: &MetadataImage) {
-    let golden = std::fs::read_to_string(file("image.json")).expect("the golden image");
+fn check_last(folder: &str, image: &MetadataImage) {
+    let golden = std::fs::read_to_string(file(folder, "image.json")).expect("the golden image");
     assert_eq!(text(&image.encode()), golden.trim_end());
 }
 
 #[test]
 fn the_golden_log_gives_the_golden_image() {
-    let mut image = MetadataImage::new();
-    for (line, entry) in recorded() {
-        check(&mut image, &line, entry.as_ref());
+    for (level, folder) in (1..).zip(LOGS) {
+        let mut image = MetadataImage::new();
+        for (line, entry) in recorded(folder) {
+            check(&mut image, &line, entry.as_ref());
+        }
+        check_last(folder, &image);
+        assert_eq!(image.feature_level(), level);
     }
-    check_last(&image);
 }
 
 #[test]
 fn a_snapshot_at_any_entry_changes_nothing() {
-    let log = recorded();
+    LOGS.into_iter().for_each(check_snapshots);
+}
+
+fn check_snapshots(folder: &str) {
+    let log = recorded(folder);
     let mut before = MetadataImage::new();
     for taken in 0..=log.len() {
         let mut image = MetadataImage::decode(&before.encode()).expect("a snapshot is readable");
@@ -157,7 +166,7 @@ fn a_snapshot_at_any_entry_changes_nothing() {
             apply(&mut image, line.at, entry.as_ref());
             assert_eq!(image.rolling_hash(), line.hash, "snapshot after {taken}");
         }
-        check_last(&image);
+        check_last(folder, &image);
         if let Some((line, entry)) = log.get(taken) {
             apply(&mut before, line.at, entry.as_ref());
         }
@@ -167,7 +176,7 @@ fn a_snapshot_at_any_entry_changes_nothing() {
 #[test]
 fn the_golden_log_has_every_command_done_and_refused() {
     let (mut done, mut refused) = ([false; COMMANDS], [false; COMMANDS]);
-    for (line, entry) in recorded() {
+    for (line, entry) in recorded(NEWEST_LOG) {
         let commands = entry.map(|envelope| envelope.commands).unwrap_or_default();
         for (command, outcome) in commands.iter().zip(&line.outcomes) {
             match outcome {
@@ -211,7 +220,7 @@ fn record_the_golden_log() {
         log.push('\n');
         image.clone()
     });
-    std::fs::write(file("log.jsonl"), log).expect("the golden log can be written");
+    std::fs::write(file(NEWEST_LOG, "log.jsonl"), log).expect("the golden log can be written");
     let last = format!("{}\n", text(&image.encode()));
-    std::fs::write(file("image.json"), last).expect("the golden image can be written");
+    std::fs::write(file(NEWEST_LOG, "image.json"), last).expect("the golden image can be written");
 }

@@ -227,8 +227,9 @@ fn brokers_and_topics(life: &mut Life) {
     life.run(settings(&[("retention.days", "1")], &[]));
     life.run(Command::AllocateProducerIds { count: 1_000 });
     life.run(Command::AllocateProducerIds { count: 0 });
-    life.run(Command::SetFeature { level: 1 });
-    life.run(Command::SetFeature { level: 2 });
+    for level in 1..=3 {
+        life.run(Command::SetFeature { level });
+    }
 }
 
 fn retries(life: &mut Life) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_config::{TopicDefaults, TopicSetting};
 use quorate_types::{NodeId, parse_duration};
 
+use crate::features::LEVEL_2;
 use crate::image::MetadataImage;
 use crate::image::broker::Broker;
 
@@ -46,11 +47,6 @@ impl MetadataImage {
 
     /// Returns `defaults` with those changes of the configuration files that the cluster may adopt.
     pub(crate) fn with_adopted_defaults(&self, mut defaults: TopicDefaults) -> TopicDefaults {
-        // After a restore from the object store, the files of the nodes that have not started yet are unknown.
-        if !self.brokers.values().all(Broker::has_registered) {
-            return defaults;
-        }
-
         for setting in TopicDefaults::settings() {
             let Some(value) = self.adoptable_default(setting, &defaults) else {
                 continue;
@@ -66,6 +62,21 @@ impl MetadataImage {
         defaults
     }
 
+    /// The value from the files that keeps the most records, if that is more than `current` keeps. An omitted setting counts
+    /// only for a majority of the nodes, because one missing file would otherwise lift every size limit.
+    fn longer_retention(&self, setting: &TopicSetting, current: &str) -> Option<&str> {
+        let is_stated =
+            |node: &NodeId| self.brokers[node].topic_defaults.contains_key(setting.name);
+        let mut candidates = self.nodes_by_default(setting);
+        candidates.retain(|value, nodes| {
+            let is_intended = nodes.iter().any(is_stated) || 2 * nodes.len() > self.brokers.len();
+            is_intended && setting.keeps_more_records(current, value)
+        });
+        candidates
+            .into_keys()
+            .max_by_key(|value| setting.protection(value))
+    }
+
     /// The value from the files that becomes the configured default, or `None` if that stays as it is.
     fn adoptable_default(&self, setting: &TopicSetting, defaults: &TopicDefaults) -> Option<&str> {
         let candidates = self.nodes_by_default(setting);
@@ -73,6 +84,20 @@ impl MetadataImage {
             .iter()
             .max_by_key(|(value, nodes)| (setting.protection(value), nodes.len()))?;
 
+        // Records would be deleted while such a value waits for a node that is down.
+        let current = setting.value_in(&defaults.configured);
+        let dynamic = defaults.dynamic.get(setting.name);
+        if self.feature_level >= LEVEL_2
+            && dynamic.is_none()
+            && let Some(value) = self.longer_retention(setting, current)
+        {
+            return Some(value);
+        }
+
+        // After a restore from the object store, the files of the nodes that have not started yet are unknown.
+        if !self.brokers.values().all(Broker::has_registered) {
+            return None;
+        }
         // Nothing can be lost yet. The choice is repeated as each node registers, so their order does not matter.
         if self.topics.is_empty() && self.store.deleted.is_empty() {
             return Some(value);
@@ -81,8 +106,7 @@ impl MetadataImage {
             return None;
         }
 
-        let current = setting.value_in(&defaults.configured);
-        let may_adopt = match defaults.dynamic.get(setting.name) {
+        let may_adopt = match dynamic {
             // An operator who sets the same value confirms the files. Any other value hides them, and adopting them would
             // end the finding that says so.
             Some(dynamic) => value == dynamic || *value == current,

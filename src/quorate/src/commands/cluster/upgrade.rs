@@ -9,7 +9,7 @@ use quorate_proto::v1;
 use quorate_types::words::nodes;
 use quorate_types::{ErrorCode, NodeId};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{interval, timeout};
 
 use crate::client::client_failure;
 use crate::commands::broker::status::{state_and_mark, state_name};
@@ -21,6 +21,9 @@ use crate::output::{self, Column};
 
 /// The maximum time to wait for a node to report its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum time to wait for a node to apply a new level.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A broker, with the version of its binary if it has responded.
 struct NodeVersion {
@@ -179,6 +182,7 @@ async fn finish(
         confirm_change(&question, yes)?;
         let response = client.set_feature(level).await;
         response.map_err(|error| finish_failure(&error))?;
+        wait_for_nodes(client, cluster, level).await;
     }
 
     match global.output {
@@ -191,6 +195,34 @@ async fn finish(
         OutputFormat::Text => output::line(format!(
             "there is no upgrade to finish; the cluster is at feature level {level}"
         )),
+    }
+}
+
+/// Waits until every node has applied the level, so that the previous version refuses each data directory.
+async fn wait_for_nodes(client: &Client, cluster: &v1::DescribeClusterResponse, level: u32) {
+    let waits = cluster.brokers.iter().map(|broker| async move {
+        let node = NodeId::new(broker.node_id);
+        let wait = timeout(MIGRATION_TIMEOUT, wait_for_node(client, node, level));
+        wait.await.is_err().then_some(node)
+    });
+    let late_nodes: Vec<NodeId> = join_all(waits).await.into_iter().flatten().collect();
+
+    if !late_nodes.is_empty() {
+        output::notice(format!(
+            "warning: the new level has not reached {} yet; a node applies it when it catches up",
+            nodes(late_nodes, "and")
+        ));
+    }
+}
+
+async fn wait_for_node(client: &Client, node: NodeId, level: u32) {
+    let mut ticker = interval(POLL_INTERVAL);
+    loop {
+        ticker.tick().await;
+        let description = client.describe_node(node).await;
+        if description.is_ok_and(|description| description.feature_level >= level) {
+            return;
+        }
     }
 }
 

@@ -72,10 +72,6 @@ pub struct VerifyArgs {
     /// Never set: the parser refuses every value.
     #[arg(long, hide = true, value_parser = no_directory_flag)]
     pub data_dir: Option<String>,
-
-    /// Accept the metadata of a node that ran with the setting of the same name
-    #[arg(long, hide = true)]
-    pub test_next_level: bool,
 }
 
 /// Parses `topic-3`.

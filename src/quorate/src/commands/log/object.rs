@@ -7,7 +7,7 @@ use std::path::Path;
 
 use quorate_metadata::ObjectName;
 use quorate_record::Batch;
-use quorate_replication::{BlockEntry, OBJECT_MAGIC, ObjectIndex};
+use quorate_replication::{BlockEntry, OBJECT_PREFIX, ObjectHead, ObjectIndex};
 use quorate_types::Offset;
 
 /// A damaged part of an object.
@@ -25,7 +25,7 @@ pub(super) struct ObjectFile(Vec<u8>);
 
 impl ObjectFile {
     /// Reads a file that begins like an object, or that is named like one, so that damage to its first bytes is reported
-    /// too. Returns `None` for any other path.
+    /// too. Returns `None` for any other path, and fails for an object of another build.
     pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
         if !path.is_file() {
             return Ok(None);
@@ -33,13 +33,16 @@ impl ObjectFile {
 
         let mut magic = Vec::new();
         File::open(path)?
-            .take(OBJECT_MAGIC.len() as u64)
+            .take(OBJECT_PREFIX.len() as u64)
             .read_to_end(&mut magic)?;
         let has_object_name = path.to_str().and_then(ObjectName::from_path).is_some();
-        if magic != OBJECT_MAGIC && !has_object_name {
+        if magic != OBJECT_PREFIX && !has_object_name {
             return Ok(None);
         }
-        Ok(Some(Self(fs::read(path)?)))
+
+        let bytes = fs::read(path)?;
+        ObjectHead::check_format(&bytes).map_err(io::Error::other)?;
+        Ok(Some(Self(bytes)))
     }
 
     /// The size of the file in bytes.
@@ -178,6 +181,20 @@ mod tests {
 
         bytes.push(0);
         assert_eq!(check(&bytes).1.len(), 1);
+    }
+
+    #[test]
+    fn an_object_of_another_build_is_not_called_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("download");
+        for (content, expected) in [
+            ("quorobj1 and its own head", "object format 1 is older"),
+            ("quorobj3 and its own head", "object format 3 is newer"),
+        ] {
+            fs::write(&path, content).unwrap();
+            let message = ObjectFile::open(&path).err().unwrap().to_string();
+            assert!(message.contains(expected), "{message}");
+        }
     }
 
     #[test]

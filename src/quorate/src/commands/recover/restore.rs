@@ -7,7 +7,7 @@ use quorate_metadata::{MetadataImage, Restore};
 use quorate_quorum::{Backup, RecoveredNode, RecoveryConfig, StoppedNode};
 use quorate_replication::LocalLogs;
 use quorate_types::words::{node_list, nodes};
-use quorate_types::{ClusterId, NodeId, Offset, TopicName};
+use quorate_types::{ClusterId, NodeId, Offset, TopicName, UnsupportedFormat};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -19,6 +19,8 @@ use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::confirm::confirm_change;
 use crate::output::{self, Column};
+
+const NOT_RESTORED: &str = "cannot restore a cluster; nothing was changed";
 
 /// One metadata backup in the store.
 #[derive(Serialize)]
@@ -52,7 +54,7 @@ pub(super) async fn run(
     id: Option<&str>,
     args: &RecoverArgs,
 ) -> Outcome {
-    let what = "cannot restore a cluster; nothing was changed";
+    let what = NOT_RESTORED;
     if id.is_some() && !args.new_quorum {
         let why = "--from-store with a cluster ID needs --new-quorum";
         let hint = "add --new-quorum to restore the cluster, or omit the ID to list the backups in the store";
@@ -60,7 +62,10 @@ pub(super) async fn run(
     }
 
     let backup = match id.and_then(|id| id.parse().ok()) {
-        Some(cluster) => store.backups(cluster, 1).await?.pop(),
+        Some(cluster) => match store.backups(cluster, 1).await? {
+            Ok(mut backups) => backups.pop(),
+            Err(format) => return Err(Failure::new(what, of_other_build(cluster, format))),
+        },
         None => None,
     };
     if let Some(backup) = backup {
@@ -86,13 +91,23 @@ pub(super) async fn run(
     }
 }
 
-/// Lists the backups of all clusters. Returns whether there are any.
+fn of_other_build(cluster: ClusterId, format: UnsupportedFormat) -> String {
+    format!("the backups of cluster {cluster} cannot be used: {format}")
+}
+
+/// Lists the backups of all clusters. Returns whether there are any, and fails if there are only those of other builds.
 async fn print_clusters(global: &Global, store: &RecoveryStore) -> Result<bool, Failure> {
     let mut rows = Vec::new();
+    let mut other_builds = Vec::new();
     for cluster in store.clusters().await? {
+        let backups = store.backups(cluster, usize::MAX).await?;
+        let backups = backups.unwrap_or_else(|format| {
+            other_builds.push(of_other_build(cluster, format));
+            Vec::new()
+        });
         for Backup {
             taken_at, image, ..
-        } in store.backups(cluster, usize::MAX).await?
+        } in backups
         {
             let copy_of = image.store().ownership.copy_of;
             let former = image.former_clusters().last();
@@ -108,6 +123,13 @@ async fn print_clusters(global: &Global, store: &RecoveryStore) -> Result<bool, 
                 copy_of: copy_of.map(|id| id.to_string()),
             });
         }
+    }
+
+    if rows.is_empty() && !other_builds.is_empty() {
+        return Err(Failure::new(NOT_RESTORED, other_builds.join("; ")));
+    }
+    for reason in other_builds {
+        output::notice(format!("Not listed: {reason}"));
     }
 
     let columns: [Column<StoredImageRow>; 6] = [

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_metadata::{MAX_SNAPSHOT_BYTES, MetadataImage, RemoteLog, StoredClaim, Topic, Writers};
-use quorate_quorum::Backup;
+use quorate_quorum::{Backup, RecoverError};
 use quorate_replication::{FoundLog, LocalLogs, RemoteReader, find_remote_log, latest_claim};
 use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::{ClusterId, Offset, PartitionId, Timestamp};
+use quorate_types::{ClusterId, Offset, PartitionId, Timestamp, UnsupportedFormat};
 
 use crate::failure::Failure;
 use crate::output;
@@ -121,11 +121,14 @@ impl RecoveryStore {
 
     /// Up to `limit` readable backups of a cluster, newest first. Those of a copy that has lost the store to its original
     /// are left out (TS-31).
+    ///
+    /// The inner error means that another build has written them. An earlier backup is no substitute for one that is too new,
+    /// because the objects since then may be too.
     pub(super) async fn backups(
         &self,
         cluster: ClusterId,
         limit: usize,
-    ) -> Result<Vec<Backup>, Failure> {
+    ) -> Result<Result<Vec<Backup>, UnsupportedFormat>, Failure> {
         let listing = self
             .0
             .list(&Backup::folder(cluster), None, usize::MAX)
@@ -161,10 +164,11 @@ impl RecoveryStore {
                     "Skipping {path}: it is a backup of cluster {}",
                     backup.cluster
                 )),
+                Err(RecoverError::BackupFormat(format)) => return Ok(Err(format)),
                 Err(error) => output::notice(format!("Skipping {path}: {error}")),
             }
         }
-        Ok(backups)
+        Ok(Ok(backups))
     }
 
     /// Returns `image` with the remote logs that the store has now.

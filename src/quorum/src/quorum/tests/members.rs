@@ -118,6 +118,7 @@ impl Member {
             },
             cluster_id: self.cluster_id,
             seen: Some(RaftIndex::ZERO),
+            data_directory: std::sync::Weak::new(),
             path: self.path(),
             controllers: controllers.clone(),
             advertise: endpoint(self.address),

@@ -8,8 +8,12 @@ pub(super) fn topic_defaults(life: &mut Life) {
     life.run(defaults(&[("retention.bytes", "1000000")], &[]));
     life.run(defaults(&[("retention.bytes", "many")], &[]));
 
-    // The cluster adopts the first of these defaults, but not the second.
-    let file = [("segment.ms", "60000"), ("retention.ms", "1000")];
+    // The cluster adopts the first of these defaults at once, the second when all nodes have it, and the third never.
+    let file = [
+        ("delete.retention.ms", "90000000"),
+        ("segment.ms", "60000"),
+        ("retention.ms", "1000"),
+    ];
     let file = file.map(|(name, value)| (name.to_owned(), value.to_owned()));
     for broker in life.image.brokers().clone().values() {
         let mut incarnation = broker.incarnation;
