@@ -67,6 +67,10 @@ pub struct Counts {
     pub moves: u64,
     /// Recoveries of a destroyed quorum.
     pub recoveries: u64,
+    /// Upgrades that were finished while faults struck.
+    pub upgrades: u64,
+    /// Processes of the old release that stopped at the new feature level.
+    pub refused_levels: u64,
     pub remote: RemoteCounts,
     pub queue: QueueCounts,
     pub link: LinkCounts,
@@ -256,6 +260,8 @@ impl Counts {
         self.transactions += other.transactions;
         self.moves += other.moves;
         self.recoveries += other.recoveries;
+        self.upgrades += other.upgrades;
+        self.refused_levels += other.refused_levels;
         self.remote.add(&other.remote);
         self.queue.add(&other.queue);
         self.link.add(&other.link);

@@ -176,6 +176,7 @@ pub(super) enum SimEvent {
     },
     OperatorTurn,
     ChangeSettings,
+    UpgradeTurn,
     /// Changes a setting so that new records of a topic may not be compacted.
     StopCompaction {
         topic_id: TopicId,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_metadata::MIN_LEVEL;
 use quorate_replication::StreamId;
 use quorate_types::NodeId;
 use rand::RngExt;
@@ -37,6 +38,8 @@ impl World {
         }
 
         self.counts.steps_with_faults = self.counts.steps - first_step;
+        let is_upgraded = self.quorum.latest().feature_level() > MIN_LEVEL;
+        self.counts.upgrades = u64::from(self.upgrade.is_some() && is_upgraded);
         self.converge();
         if self.violation.is_none() {
             self.drain_queue();
@@ -298,6 +301,7 @@ impl World {
             }
             SimEvent::OperatorTurn => self.operator_turn(),
             SimEvent::ChangeSettings => self.change_settings(),
+            SimEvent::UpgradeTurn => self.upgrade_turn(),
             SimEvent::InterruptCompaction { node } => self.kill_temporarily(node),
             SimEvent::StopCompaction { topic_id } => self.stop_compaction(topic_id),
             SimEvent::MoveOperatorTurn => self.move_operator_turn(),

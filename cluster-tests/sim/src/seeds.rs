@@ -27,6 +27,7 @@ use super::world::{World, has_duplicates};
 use crate::environment::clock::has_wrong_clock;
 use crate::workload::clients::CONDITIONAL_SEEDS;
 use crate::workload::settings_plan::has_setting_changes;
+use crate::workload::upgrade_plan::UPGRADE_SEEDS;
 
 /// The number of steps during which faults are injected, unless the variable `STEPS` is set.
 const DEFAULT_STEPS: u64 = 500;
@@ -75,6 +76,7 @@ pub enum SeedKind {
     Queue,
     Link,
     Schemas,
+    Upgrades,
 }
 
 impl SeedKind {
@@ -89,6 +91,7 @@ impl SeedKind {
             Self::Queue => Some(QUEUE_SEEDS),
             Self::Link => Some(LINK_SEEDS),
             Self::Schemas => Some(SCHEMA_SEEDS),
+            Self::Upgrades => Some(UPGRADE_SEEDS),
         }
     }
 
@@ -129,6 +132,7 @@ fn is_ordinary(seed: u64) -> bool {
         REMOTE_SEEDS,
         LINK_SEEDS,
         SCHEMA_SEEDS,
+        UPGRADE_SEEDS,
     ];
     !reserved_ranges.iter().any(|range| range.contains(&seed))
 }
@@ -483,6 +487,8 @@ impl std::fmt::Display for Totals {
             transactions,
             moves,
             recoveries,
+            upgrades,
+            refused_levels,
             remote,
             queue,
             link,
@@ -536,6 +542,12 @@ impl std::fmt::Display for Totals {
             average(key_conflicts)
         )?;
 
+        if upgrades > 0 {
+            write!(
+                f,
+                "; in all seeds: {upgrades} upgrades, {refused_levels} refusals of the old release"
+            )?;
+        }
         if queue.deliveries > 0 {
             write!(f, "; in all seeds: {queue:?}")?;
         }

@@ -69,6 +69,7 @@ impl World {
         }
 
         self.schedule_setting_change();
+        self.schedule_upgrade_turn();
         self.start_moves();
         self.start_groups();
         self.start_transactions();

@@ -9,3 +9,5 @@ mod produce;
 mod settings;
 pub(crate) mod settings_plan;
 mod topics;
+pub(crate) mod upgrade_plan;
+mod upgrades;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_log::JournalOptions;
+use quorate_metadata::{MAX_LEVEL, MIN_LEVEL};
 use quorate_types::{NodeId, TopicPartition};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -31,9 +32,11 @@ use crate::cluster::quorum::Quorum;
 use crate::environment::clock::{NodeClock, ms, us};
 use crate::environment::disk::small_journal;
 use crate::environment::network::{SimNetwork, Streams};
+use crate::invariants::rules::m07_feature_levels::FeatureLevels;
 use crate::invariants::rules::ops27_controlled_shutdowns::Shutdowns;
 use crate::workload::clients::Clients;
 use crate::workload::settings_plan::SettingChanges;
+use crate::workload::upgrade_plan::UpgradeRun;
 
 pub(super) struct World {
     pub(super) rng: StdRng,
@@ -77,6 +80,8 @@ pub(super) struct World {
     pub(super) link: Option<Box<LinkRun>>,
     /// `None` in runs without a schema registry.
     pub(super) schemas: Option<Box<SchemaOracle>>,
+    /// `None` in runs that begin at the highest feature level.
+    pub(super) upgrade: Option<Box<UpgradeRun>>,
     /// `None` in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
     /// Whether the faults have ended, so that the cluster must converge.
@@ -142,6 +147,14 @@ impl World {
         let remote = RemoteRun::draw(seed, &mut plan);
         let recoveries = Recoveries::draw(seed, &mut plan);
         let queue = QueueRun::draw(seed, &mut plan);
+        let upgrade = UpgradeRun::draw(seed, &mut plan).map(Box::new);
+        let mut entry_checkers = invariants::entry_checkers();
+        let mut level = MAX_LEVEL;
+        if upgrade.is_some() {
+            entry_checkers.push(Box::new(FeatureLevels));
+            level = MIN_LEVEL;
+        }
+
         let depends_on_time = setting_changes.is_some() || remote.is_some() || queue.is_some();
         let wrong_clock = if depends_on_time && recoveries.is_none() {
             WrongClock::draw(seed, &mut plan)
@@ -167,7 +180,7 @@ impl World {
             nodes,
             now: Duration::ZERO,
             events: EventQueue::default(),
-            quorum: Quorum::new(),
+            quorum: Quorum::new(level),
             network: SimNetwork::default(),
             streams: Streams::default(),
             last_connection: 0,
@@ -188,11 +201,12 @@ impl World {
             queue,
             link,
             schemas: has_schemas.then(Box::default),
+            upgrade,
             wrong_clock,
             is_converging: false,
             actions_taken: 0,
             step_events: Vec::new(),
-            entry_checkers: invariants::entry_checkers(),
+            entry_checkers,
             missed_pulses: MissedPulses::default(),
             shutdowns: Shutdowns::default(),
             violation: None,

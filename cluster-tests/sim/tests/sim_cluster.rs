@@ -138,6 +138,14 @@ fn schema_seeds_hold() {
 }
 
 #[test]
+fn upgrade_seeds_hold() {
+    let totals = run_seeds(SeedKind::Upgrades, 11_000_000_000..11_000_000_100);
+
+    assert!(totals.counts.upgrades > totals.seeds / 3);
+    assert!(totals.counts.refused_levels > totals.seeds / 20);
+}
+
+#[test]
 fn clusters_use_the_journal_and_read_from_followers() {
     let totals = first_failure(None, 0..20).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(totals.counts.journal_checkpoints > 0, "{totals}");

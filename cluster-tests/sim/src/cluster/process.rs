@@ -23,7 +23,11 @@ impl World {
         if self.process(node).is_some() || self.node(node).is_lost {
             return;
         }
-        if !self.recover(node) {
+        self.install(node);
+        // The data directory has the format of the last image that the node has applied.
+        let last_image = self.node(node).last_image.max(self.quorum.first_image);
+        let last_image = self.quorum.images[last_image].clone();
+        if self.refuses_level(node, &last_image) || !self.recover(node) {
             return self.start_later(node);
         }
         self.counts.starts += 1;

@@ -51,9 +51,9 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(feature_level: u32) -> Self {
         Self {
-            images: vec![Arc::new(MetadataImage::new())],
+            images: vec![Arc::new(MetadataImage::at_level(feature_level))],
             first_image: 0,
             election: Election::default(),
             available_at: Duration::ZERO,

@@ -37,7 +37,10 @@ impl World {
             port: node.get() as u16,
         };
 
+        let installation = self.installation(node);
         Some(RegisterBroker {
+            max_level: installation.max_level,
+            topic_defaults: installation.topic_defaults,
             boot: process.directory_state.boot_id(),
             clean_epoch: process.directory_state.clean_shutdown_epoch(),
             seen_index: process.directory_state.seen_index_at_open(),
@@ -82,6 +85,10 @@ impl World {
     /// A node's metadata store has applied the entries up to this position.
     pub(crate) fn image_arrives(&mut self, node: NodeId, index: usize) {
         let image = Arc::clone(&self.quorum.images[index]);
+        if self.process(node).is_some() && self.refuses_level(node, &image) {
+            self.kill(node);
+            return self.start_later(node);
+        }
         let Some(process) = self.process_mut(node) else {
             return;
         };

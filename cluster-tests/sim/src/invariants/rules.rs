@@ -1,6 +1,7 @@
 //! Checkers for individual rules of the replication and metadata protocols.
 
 pub(crate) mod m05_required_term;
+pub(crate) mod m07_feature_levels;
 pub(crate) mod ops27_controlled_shutdowns;
 pub(crate) mod r01_epoch_fencing;
 pub(crate) mod r03_acked_is_committed;

@@ -9,6 +9,7 @@ use crate::checks::monitor::PartitionMonitor;
 use crate::plan::{PermanentFault, Plan, SimTopic};
 use crate::recovery::numbers::IssuedNumbers;
 use crate::schemas::plan::has_schema_recoveries;
+use crate::workload::upgrade_plan::has_upgrade_recoveries;
 
 /// The seeds whose runs have recoveries.
 pub(crate) const RECOVERY_SEEDS: Range<u64> = 1_000_000_000..2_000_000_000;
@@ -29,7 +30,10 @@ pub(crate) struct Recoveries {
 impl Recoveries {
     /// Returns `None` unless the seed's run has recoveries. Adapts the plan to them.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        if !RECOVERY_SEEDS.contains(&seed) && !has_schema_recoveries(seed) {
+        let has_recoveries = RECOVERY_SEEDS.contains(&seed)
+            || has_schema_recoveries(seed)
+            || has_upgrade_recoveries(seed);
+        if !has_recoveries {
             return None;
         }
 

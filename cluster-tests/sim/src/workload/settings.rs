@@ -74,7 +74,7 @@ impl World {
         // The checkers take a topic's effective settings from the image, so those must follow the defaults.
         let image = self.quorum.latest();
         for topic in image.topics().values() {
-            let mut values = image.topic_defaults().dynamic.clone();
+            let mut values = image.topic_defaults().merged();
             values.extend(BTreeMap::clone(&topic.config));
             assert_eq!(TopicSettings::parse(&values).as_ref(), Ok(&topic.settings));
         }
