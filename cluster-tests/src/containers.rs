@@ -17,9 +17,29 @@ const NODES: u32 = 3;
 /// node's port while the node is down.
 const HOST: &str = "127.0.0.2";
 
+fn variable(name: &str) -> String {
+    std::env::var(name)
+        .unwrap_or_else(|_| panic!("{name} is not set: run the test with `.ci/containers`"))
+}
+
+/// A version's directory with `docker-compose.yml`, and its image.
+struct Source {
+    directory: PathBuf,
+    image: String,
+}
+
+impl Source {
+    fn current() -> Self {
+        Self {
+            directory: Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
+            image: variable("QUORATE_IMAGE"),
+        }
+    }
+}
+
 /// The arguments and environment of every call of `docker-compose`.
 struct Project {
-    directory: PathBuf,
+    source: Source,
     name: String,
     environment: Vec<(String, String)>,
 }
@@ -28,12 +48,25 @@ impl Project {
     fn compose(&self, arguments: &[&str]) -> std::process::Command {
         let mut command = std::process::Command::new("docker-compose");
         command
-            .current_dir(&self.directory)
+            .current_dir(&self.source.directory)
+            .env("QUORATE_IMAGE", &self.source.image)
             .args(["--project-name", &self.name])
             .args(arguments)
             .envs(self.environment.iter().cloned())
             .stdin(Stdio::null());
         command
+    }
+
+    /// Creates or replaces the containers, and returns their IDs.
+    async fn up(&self) -> Vec<String> {
+        output(self.compose(&["up", "--detach", "--no-build"])).await;
+        let mut ids = Vec::new();
+        for number in 1..=NODES {
+            let service = format!("quorate-{number}");
+            let id = output(self.compose(&["ps", "--quiet", &service])).await;
+            ids.push(id.trim().to_owned());
+        }
+        ids
     }
 
     /// Those of the administrator, whose folder it copies to the host.
@@ -94,24 +127,31 @@ async fn docker(arguments: &[&str]) -> String {
 impl Containers {
     /// Brings the containers up and waits until they are healthy.
     pub async fn start() -> Self {
-        Self::start_with(None).await
+        Self::start_with(Source::current(), None).await
+    }
+
+    /// Like [`start`](Self::start), with the image and the Compose file of the last release. `.ci/containers upgrade`
+    /// provides them.
+    pub async fn start_released() -> Self {
+        let source = Source {
+            directory: variable("RELEASED_SOURCE").into(),
+            image: variable("RELEASED_IMAGE"),
+        };
+        Self::start_with(source, None).await
     }
 
     /// Like [`start`](Self::start), with `deploy/secure.yml`. The administrator's folder is copied into `directory`.
     pub async fn start_secure(directory: &Path) -> Self {
-        Self::start_with(Some(directory)).await
+        Self::start_with(Source::current(), Some(directory)).await
     }
 
-    async fn start_with(secure: Option<&Path>) -> Self {
-        let image = std::env::var("QUORATE_IMAGE")
-            .expect("QUORATE_IMAGE names the image: run the test with `.ci/containers`");
+    async fn start_with(source: Source, secure: Option<&Path>) -> Self {
         let machine_lock = MachineLock::shared();
         let mut ports: Vec<u16> = (0..2 * NODES)
             .map(|_| quorate_net::free_ports(HOST, 1).expect("loopback has free ports"))
             .collect();
         let kafka_ports = ports.split_off(NODES as usize);
         let mut environment = vec![
-            ("QUORATE_IMAGE".to_owned(), image),
             ("QUORATE_PUBLISH".to_owned(), HOST.to_owned()),
             ("QUORATE_ADVERTISE_HOST".to_owned(), HOST.to_owned()),
         ];
@@ -122,20 +162,13 @@ impl Containers {
                 environment.push((format!("QUORATE_{name}_{number}"), port.to_string()));
             }
         }
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).parent();
         let project = Project {
-            directory: directory.expect("the room is in the workspace").to_owned(),
+            source,
             name: std::env::var("CLUSTER_TEST_PROJECT")
                 .unwrap_or_else(|_| format!("quorate-test-{}", std::process::id())),
             environment,
         };
-        output(project.compose(&["up", "--detach", "--no-build"])).await;
-        let mut ids = Vec::new();
-        for number in 1..=NODES {
-            let service = format!("quorate-{number}");
-            let id = output(project.compose(&["ps", "--quiet", &service])).await;
-            ids.push(id.trim().to_owned());
-        }
+        let ids = project.up().await;
         let networks = "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}";
         let network = docker(&["inspect", "--format", networks, &ids[0]]).await;
         let endpoint = |port| Endpoint {
@@ -156,6 +189,14 @@ impl Containers {
         cluster.healthy().await;
         cluster.view.all_active().await;
         cluster
+    }
+
+    /// Runs `docker-compose up` with this version, which replaces all containers and keeps their volumes.
+    pub async fn upgrade(&mut self) {
+        self.project.source = Source::current();
+        self.ids = self.project.up().await;
+        self.healthy().await;
+        self.view.all_active().await;
     }
 
     /// Waits until Docker reports every container as healthy.

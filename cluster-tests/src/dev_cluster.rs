@@ -33,7 +33,12 @@ impl DevCluster {
     /// # Panics
     /// If it ends before it is ready.
     pub async fn start(binary: &str, nodes: u16) -> Self {
-        Self::start_with(binary, nodes, &[], &[]).await
+        Self::start_in(binary, nodes, |_| {}).await
+    }
+
+    /// Like [`start`](Self::start), but first passes the data directory to `prepare`.
+    pub async fn start_in(binary: &str, nodes: u16, prepare: impl FnOnce(&Path)) -> Self {
+        Self::start_with(binary, nodes, &[], &[], prepare).await
     }
 
     /// Like [`start`](Self::start), with `--secure`.
@@ -43,7 +48,7 @@ impl DevCluster {
 
     /// Like [`start_secure`](Self::start_secure), with environment variables, which can hold settings of the nodes.
     pub async fn start_secure_with(binary: &str, nodes: u16, variables: &[(&str, &str)]) -> Self {
-        Self::start_with(binary, nodes, &["--secure"], variables).await
+        Self::start_with(binary, nodes, &["--secure"], variables, |_| {}).await
     }
 
     async fn start_with(
@@ -51,9 +56,11 @@ impl DevCluster {
         nodes: u16,
         flags: &[&str],
         variables: &[(&str, &str)],
+        prepare: impl FnOnce(&Path),
     ) -> Self {
         let lock = MachineLock::shared();
         let directory = TempDir::new().expect("there is a temporary directory");
+        prepare(&directory.path().join("data"));
         let port = free_ports("127.0.0.1", 10 * nodes)
             .expect("loopback has free ports")
             .to_string();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate::NodePlan;
 use quorate_types::NodeId;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -79,10 +80,21 @@ impl Machine {
 impl PowerCluster {
     /// Starts three nodes of `binary`, each with its own empty disk.
     pub async fn start(binary: &Path, random: &mut StdRng) -> Self {
+        let plans = NodePlan::on_free_ports(3).expect("loopback has free ports");
+        Self::start_at(binary, &[], plans, random).await
+    }
+
+    /// Like [`start`](Self::start), for these three nodes and with flags of `quorate server`.
+    pub async fn start_at(
+        binary: &Path,
+        flags: &[&str],
+        plans: Vec<NodePlan>,
+        random: &mut StdRng,
+    ) -> Self {
         let machine = Machine::new(binary);
         machine.boot(random);
         let mut disks = BTreeMap::new();
-        let cluster = Cluster::start_in(&machine.node(), &[], |directory| {
+        let cluster = Cluster::start_at_in(&machine.node(), flags, plans, |directory| {
             for node in (1..=3).map(NodeId::new) {
                 let at = directory.join(format!("node-{node}"));
                 fs::create_dir(&at).expect("a directory can be made");
@@ -139,12 +151,17 @@ impl PowerCluster {
             .collect()
     }
 
-    /// Boots every machine and starts its node on what is left of its disk.
-    pub fn power_on(&mut self, random: &mut StdRng) {
-        self.machine.boot(random);
+    /// Mounts what is left of the disks, without starting the nodes.
+    pub fn mount_disks(&mut self) {
         for disk in self.disks.values_mut() {
             disk.power_on().expect("the disk can be mounted again");
         }
+    }
+
+    /// Boots every machine and starts its node on what is left of its disk.
+    pub fn power_on(&mut self, random: &mut StdRng) {
+        self.machine.boot(random);
+        self.mount_disks();
         for node in self.processes.node_ids() {
             self.processes.start_node(node).expect("the node starts");
         }

@@ -2,12 +2,14 @@
 
 mod bundle;
 mod certificates;
+mod compose_upgrade;
 mod expired_records;
 mod findings;
 mod links;
 mod monitoring;
 mod node_zero;
 mod queue_monitoring;
+mod recorded_cluster;
 mod recorded_data;
 mod recovery;
 mod replica_loops;

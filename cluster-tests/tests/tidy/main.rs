@@ -1,9 +1,10 @@
 //! Checks the project's rules for sizes, import cycles, names, doc comments, connections and the gateway. `tables.rs` lists the
 //! present violations: a new or larger one fails a test, and so does a row that allows too much. A failed
 //! test prints the table as it would be now. `readmes.rs` checks what READMEs and comments refer to, `protocol.rs` that the gRPC protocol
-//! stays compatible.
+//! stays compatible, and `hashes.rs` that stored hashes do.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
+mod hashes;
 mod protocol;
 mod readmes;
 #[rustfmt::skip]

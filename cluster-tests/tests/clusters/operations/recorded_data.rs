@@ -1,7 +1,5 @@
-//! Each release records the data directory and the object store of a small one-node cluster. Later builds must open the
-//! directory, and restore the cluster from the store alone (OPS-28).
-//!
-//! The archives are in `golden/data`. An archive holds:
+//! The data directory and the object store of a single node of 1.0.0-rc.2 that has stopped cleanly. Later builds must open
+//! the directory, and restore the cluster from the store alone (OPS-28). The archive holds:
 //!
 //! - `node-1`, the data directory;
 //! - `store`, with the marker (TS-2), the objects of one topic (TS-4) and the backups of the metadata (TS-26);
@@ -9,21 +7,23 @@
 //! - `expected-from-store.txt`, the same without the topic that has no remote storage.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-use cluster_tests::store::{TestStore, TieredCluster, wait_until_uploaded};
-use cluster_tests::{Cluster, CommandResult, eventually};
+use cluster_tests::store::{TestStore, wait_until_uploaded};
+use cluster_tests::{Cluster, CommandResult, DevCluster, eventually};
 use quorate::{NodePlan, controllers};
 use quorate_client::{
     Client, Compression, OffsetToCommit, ProducerOptions, ProducerRecord, TransactionOptions,
 };
+use quorate_metadata::MAX_LEVEL;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::{NodeId, Offset, PartitionId};
 
 use crate::BINARY;
+use crate::operations::recorded_cluster::archive::extract;
 
-const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/data");
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/data/1.0.0-rc.2.tar.gz");
 const EXPECTED: &str = "expected.txt";
 const EXPECTED_FROM_STORE: &str = "expected-from-store.txt";
 const STORE: &str = "store";
@@ -36,36 +36,9 @@ const STATE: &str = "state";
 /// Each topic has one partition.
 const TOPICS: [&str; 2] = [EVENTS, STATE];
 
-fn tar(action: &str, archive: &Path, directory: &Path, names: &[&str]) {
-    let mut command = Command::new("tar");
-    command.args([action, "--gzip", "--no-same-owner", "--numeric-owner"]);
-    if action == "--create" {
-        // Only GNU tar has these options.
-        command.args(["--sparse", "--owner=0", "--group=0"]);
-    }
-    command
-        .arg("--file")
-        .arg(archive)
-        .arg("--directory")
-        .arg(directory)
-        .args(names);
-    assert!(command.status().unwrap().success(), "{command:?}");
-}
-
-fn archives() -> Vec<PathBuf> {
-    let entries = fs::read_dir(ARCHIVES).unwrap();
-    let archives: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    assert!(!archives.is_empty());
-    archives
-}
-
-/// Extracts an archive into `root`, and moves its objects to `store`, which must be an empty directory.
-fn unpack(archive: &Path, root: &Path, store: &TestStore) {
-    println!(
-        "{}; cluster-tests/README.md says when to record it again",
-        archive.display()
-    );
-    tar("--extract", archive, root, &[]);
+/// Extracts the archive into `root`, and moves its objects to `store`, which must be an empty directory.
+fn unpack(root: &Path, store: &TestStore) {
+    extract(Path::new(ARCHIVE), root);
     fs::rename(root.join(STORE), store.location()).unwrap();
 }
 
@@ -87,13 +60,9 @@ fn restore(root: &Path, store: &TestStore, nodes: &[NodePlan]) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
-async fn stop(cluster: &mut Cluster) {
+async fn stop_and_verify(cluster: &mut Cluster) {
     cluster.processes.terminate(NODE).unwrap();
     cluster.stopped_cleanly(NODE).await;
-}
-
-async fn stop_and_verify(cluster: &mut Cluster) {
-    stop(cluster).await;
     let data_dir = cluster.processes.directory().join("node-1");
     let verify = format!("log verify {}", data_dir.display());
     CommandResult::of(Path::new(BINARY), &verify)
@@ -199,112 +168,59 @@ async fn wait_for_uploads(client: &Client) {
     wait_until_uploaded(client, EVENTS, 1, end.unsigned_abs()).await;
 }
 
-/// Waits until the store has a backup with all changes of the metadata so far.
-async fn wait_for_backup(cluster: &TieredCluster) {
-    let description = cluster.client.describe_nodes().await.unwrap();
-    let is_current = |path: &String| {
-        let index = path
-            .split_once("/images/")
-            .and_then(|(_, name)| name.split('-').nth(1))
-            .map(str::parse::<i64>);
-        matches!(index, Some(Ok(index)) if index >= description.applied_index)
-    };
-    eventually("a backup in the store", || async {
-        let paths = cluster.store.objects().await;
-        if paths.iter().any(is_current) {
-            Ok(())
-        } else {
-            Err(format!("{paths:?}"))
-        }
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_recorded_data_directories_are_read_and_written() {
-    for archive in archives() {
-        let store = TestStore::directory();
-        let flags = ["--store", store.location()];
-        let prepare = |root: &Path| unpack(&archive, root, &store);
-        let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
-        let root = cluster.processes.directory().to_owned();
-        let expected = fs::read_to_string(root.join(EXPECTED)).unwrap();
-        assert_eq!(contents(&cluster, &TOPICS).await, expected);
+async fn the_recorded_data_directory_is_read_and_written() {
+    let store = TestStore::directory();
+    let flags = ["--store", store.location()];
+    let prepare = |root: &Path| unpack(root, &store);
+    let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
+    let root = cluster.processes.directory().to_owned();
+    let expected = fs::read_to_string(root.join(EXPECTED)).unwrap();
+    assert_eq!(contents(&cluster, &TOPICS).await, expected);
 
-        write(&cluster.client, "later").await;
-        contents_after(&cluster, "later").await;
-        stop_and_verify(&mut cluster).await;
-    }
+    write(&cluster.client, "later").await;
+    contents_after(&cluster, "later").await;
+    stop_and_verify(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits 25 s for a claim to the store to expire"]
-async fn the_recorded_data_directories_continue_their_uploads() {
-    for archive in archives() {
-        let store = TestStore::directory();
-        let flags = ["--store", store.location()];
-        let prepare = |root: &Path| unpack(&archive, root, &store);
-        let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
+async fn the_recorded_data_directory_continues_its_uploads() {
+    let store = TestStore::directory();
+    let flags = ["--store", store.location()];
+    let prepare = |root: &Path| unpack(root, &store);
+    let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
 
-        write(&cluster.client, "later").await;
-        contents_after(&cluster, "later").await;
-        // The node uploads only if it finds the recorded marker, which nothing writes again.
-        wait_for_uploads(&cluster.client).await;
-        stop_and_verify(&mut cluster).await;
-    }
+    write(&cluster.client, "later").await;
+    contents_after(&cluster, "later").await;
+    // The node uploads only if it finds the recorded marker, which nothing writes again.
+    wait_for_uploads(&cluster.client).await;
+    stop_and_verify(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_recorded_stores_are_restored_and_read() {
-    for archive in archives() {
-        let store = TestStore::directory();
-        let flags = ["--store", store.location()];
-        let nodes = NodePlan::on_free_ports(1).unwrap();
-        let prepare = |root: &Path| {
-            unpack(&archive, root, &store);
-            restore(root, &store, &nodes);
-        };
-        let cluster = Cluster::start_at_in(Path::new(BINARY), &flags, nodes.clone(), prepare).await;
-
-        let root = cluster.processes.directory();
-        let expected = fs::read_to_string(root.join(EXPECTED_FROM_STORE)).unwrap();
-        assert_eq!(contents(&cluster, &[EVENTS]).await, expected);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "records the golden file of this version"]
-async fn record_a_data_directory() {
-    // The directory gets both a snapshot of the metadata and entries after it.
-    let flags = ["--snapshot-every-entries", "10"];
-    let mut cluster = TieredCluster::start(Path::new(BINARY), 1, &flags).await;
-    cluster.create_topic(EVENTS, 1, 1, &[]).await;
-    let compacted = [
-        ("cleanup.policy", "compact"),
-        ("remote.storage.enable", "false"),
-    ];
-    cluster.create_topic(STATE, 1, 1, &compacted).await;
-    write(&cluster.client, "first").await;
-    // The two rounds go into different objects.
-    wait_for_uploads(&cluster.client).await;
-    stop(&mut cluster).await;
-
-    cluster.processes.start_node(NODE).unwrap();
-    cluster.all_active().await;
-    write(&cluster.client, "second").await;
-    let expected = contents_after(&cluster, "second").await;
-    println!("{expected}");
-    let expected_from_store = contents(&cluster, &[EVENTS]).await;
-    wait_for_uploads(&cluster.client).await;
-    wait_for_backup(&cluster).await;
-    stop(&mut cluster).await;
+async fn the_recorded_store_is_restored_and_read() {
+    let store = TestStore::directory();
+    let flags = ["--store", store.location()];
+    let nodes = NodePlan::on_free_ports(1).unwrap();
+    let prepare = |root: &Path| {
+        unpack(root, &store);
+        restore(root, &store, &nodes);
+    };
+    let cluster = Cluster::start_at_in(Path::new(BINARY), &flags, nodes.clone(), prepare).await;
 
     let root = cluster.processes.directory();
-    fs::write(root.join(EXPECTED), expected).unwrap();
-    fs::write(root.join(EXPECTED_FROM_STORE), expected_from_store).unwrap();
-    fs::rename(cluster.store.location(), root.join(STORE)).unwrap();
-    fs::create_dir_all(ARCHIVES).unwrap();
-    let archive = format!("{ARCHIVES}/{}.tar.gz", env!("CARGO_PKG_VERSION"));
-    let names = ["node-1", STORE, EXPECTED, EXPECTED_FROM_STORE];
-    tar("--create", Path::new(&archive), root, &names);
+    let expected = fs::read_to_string(root.join(EXPECTED_FROM_STORE)).unwrap();
+    assert_eq!(contents(&cluster, &[EVENTS]).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dev_finishes_the_upgrade_of_the_recorded_data_directory() {
+    let prepare = |root: &Path| extract(Path::new(ARCHIVE), root);
+    let cluster = DevCluster::start_in(BINARY, 1, prepare).await;
+
+    let description = cluster.client().describe_nodes().await.unwrap();
+    assert_eq!(description.feature_level, MAX_LEVEL);
+    let offsets = cluster.client().committed_offsets(GROUP).await.unwrap();
+    assert_eq!(offsets[0].offset, 2);
 }

@@ -4,7 +4,7 @@
 mod clones;
 mod disaster;
 mod from_store;
-mod machines;
+pub(super) mod machines;
 mod refusals;
 
 use std::collections::BTreeMap;
