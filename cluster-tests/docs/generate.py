@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates the manual's reference from the code. `.ci/docs` fails if it is stale, and `.ci/docs --generate` updates it.
+"""Generates the manual's reference from the code. `.ci/docs` checks it, and `.ci/docs --generate` updates it.
 
 The pages are ordinary Markdown, in which this script owns the text between two comments:
 
@@ -10,8 +10,8 @@ NAME is a key of what `generate_sections` returns, or `metrics`. The sources are
 it, the alerting rules and the OpenAPI document. To change a description, change it there.
 
 A node omits a metric, and with it its labels, until it has a value. The metrics are therefore read from the Rust
-sources, and compared with those that the node serves. Two things are kept as the page has them, and can be edited there:
-the table to which a metric belongs, and the labels of one that the node does not serve.
+sources, and compared with those that the node serves. Two things are kept as the page has them, and can be edited
+there: the table to which a metric belongs, and the labels of one that the node does not serve.
 """
 
 import argparse
@@ -332,7 +332,7 @@ def metrics_table(metrics: dict[str, Metric], old_table: str, page: str) -> str:
     listed = list(metric_rows(page))
     names = [name for name in old_labels if name in metrics]
     for name in sorted(metrics.keys() - listed):
-        neighbor = max(listed, key=lambda other: len(os.path.commonprefix([name, other])))
+        neighbor = max(listed, key=lambda other: len(os.path.commonprefix([name, other])))  # noqa: RUF071 (not paths)
         if neighbor in old_labels:
             names.insert(names.index(neighbor) + 1 if neighbor in names else len(names), name)
 

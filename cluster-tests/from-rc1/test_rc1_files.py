@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+
 from harness import BINARY, COMMAND_SECONDS, Cluster, free_ports, wait_until
 
 OLD_BINARY = os.environ["OLD_BINARY"]

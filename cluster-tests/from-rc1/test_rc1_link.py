@@ -14,6 +14,7 @@ from pathlib import Path
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaError, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
+
 from harness import BINARY, Cluster, run, wait_until
 from link_source import results
 from links import Log, latest_records, read_logs
