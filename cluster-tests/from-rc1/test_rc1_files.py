@@ -11,7 +11,7 @@ import pytest
 from harness import BINARY, COMMAND_SECONDS, Cluster, free_ports, wait_until
 
 OLD_BINARY = os.environ["OLD_BINARY"]
-REFUSAL = "older than any released format"
+REFUSAL = "from 1.0.0-rc.1 or an earlier build"
 MISLEADING_WORDS = ["corrupt", "damaged", "CRC", "has no metadata"]
 
 

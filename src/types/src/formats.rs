@@ -34,7 +34,7 @@ impl StoredFormat {
 pub enum UnsupportedFormat {
     /// A build from before the first release has written it.
     #[error(
-        "{name} format {version} is older than any released format; run the build that wrote it, and copy its \
+        "{name} format {version} is from 1.0.0-rc.1 or an earlier build; run the build that wrote it, and copy its \
          topics to a new cluster with a link (see \"Upgrading from 1.0.0-rc.1\" in CHANGELOG.md)"
     )]
     Older {

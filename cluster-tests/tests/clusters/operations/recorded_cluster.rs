@@ -102,7 +102,6 @@ async fn check_cursor(admin: &Admin, expected: &Expected) {
 }
 
 async fn check_queue(admin: &Admin) {
-    // The second job is held back only if its key still has the hash that was stored for the open one.
     assert_eq!(admin.work(10, "open", "accept").await["delivery_count"], 2);
     admin.work(10, "held back", "accept").await;
     admin.run("queue retry mailers").await;

@@ -71,10 +71,9 @@ async fn finish_needs_every_node_and_then_locks_the_old_build_out() {
     let mut upgrade = Upgrade::begin(&[]).await;
     let overview = upgrade.command(NODE_1, "cluster upgrade").await.success();
     assert!(overview.contains("No upgrade is in progress"), "{overview}");
-    let finish = upgrade
-        .command(NODE_1, "cluster upgrade finish")
-        .await
-        .success();
+    let finish = upgrade.command(NODE_1, "cluster upgrade finish").await;
+    assert!(finish.stderr.contains("but no node does"), "{finish:?}");
+    let finish = finish.success();
     assert!(finish.contains("there is no upgrade to finish"), "{finish}");
 
     upgrade.restart(NODE_2, Build::New).await;

@@ -19,7 +19,10 @@ fn partition() -> TopicPartition {
 #[test]
 fn a_directory_of_another_build_is_refused_and_left_unchanged() {
     for (version, expected) in [
-        (4, "directory format 4 is older than any released format"),
+        (
+            4,
+            "directory format 4 is from 1.0.0-rc.1 or an earlier build",
+        ),
         (99, "directory format 99 is newer than this version"),
     ] {
         let root = TempDir::new().unwrap();

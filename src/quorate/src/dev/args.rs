@@ -20,8 +20,8 @@ pub struct DevArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     pub nodes: Option<u32>,
 
-    /// Keep data and logs in this directory [default: a temporary directory that is removed on
-    /// exit]
+    /// Keep data and logs in this directory. Data of an earlier version is upgraded, which cannot
+    /// be undone [default: a temporary directory that is removed on exit]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 

@@ -323,10 +323,7 @@ async fn an_entry_of_an_older_build_stops_the_state_machine() {
         .await
         .unwrap_err();
 
-    assert!(
-        error.to_string().contains("older than any released"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("or an earlier build"), "{error}");
 }
 
 /// The vote, the last log id and the entries of a log, or the error of its opening.

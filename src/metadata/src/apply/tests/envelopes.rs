@@ -88,7 +88,7 @@ fn an_entry_or_image_of_an_older_build_is_refused() {
     let snapshot_error = crate::MetadataImage::decode(&snapshot).unwrap_err();
     for error in [entry_error.to_string(), snapshot_error.to_string()] {
         assert!(
-            error.contains("format 3 is older than any released format"),
+            error.contains("format 3 is from 1.0.0-rc.1 or an earlier build"),
             "{error}"
         );
     }

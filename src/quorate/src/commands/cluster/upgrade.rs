@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::{Client, ClientError};
+use quorate_metadata::MAX_LEVEL;
 use quorate_proto::v1;
 use quorate_types::words::nodes;
 use quorate_types::{ErrorCode, NodeId};
@@ -52,6 +53,12 @@ pub(crate) async fn run(
         return Err(
             failure.hint("run `quorate cluster status` to see what the cluster is waiting for")
         );
+    }
+
+    if cluster.feature_level < MAX_LEVEL && next_level(&cluster).is_none() {
+        output::notice(format!(
+            "note: this command supports feature level {MAX_LEVEL}, but no node does; to upgrade, restart the nodes with its version"
+        ));
     }
 
     match action {
@@ -236,7 +243,7 @@ fn finish_failure(error: &ClientError) -> Failure {
             ) =>
         {
             Failure::new(NOT_FINISHED, error).hint(
-                "run the new version on these nodes; if a node is permanently lost, remove it with \
+                "start these nodes with the new version; if a node is permanently lost, remove it with \
                  `quorate broker remove NODE`",
             )
         }

@@ -188,7 +188,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("download");
         for (content, expected) in [
-            ("quorobj1 and its own head", "object format 1 is older"),
+            ("quorobj1 and its own head", "object format 1 is from"),
             ("quorobj3 and its own head", "object format 3 is newer"),
         ] {
             fs::write(&path, content).unwrap();
