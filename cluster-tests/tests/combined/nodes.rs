@@ -12,6 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate::{LocalCluster, LocalClusterOptions, NodePlan, NodeState};
 use quorate_client::{Client, ClientOptions, Credentials, Detail};
+use quorate_metadata::MAX_LEVEL;
 use quorate_proto::v1;
 use quorate_types::{Endpoint, NodeId};
 use rand::rngs::StdRng;
@@ -152,8 +153,13 @@ impl Nodes {
             certificates.join(names[0]).display(),
             certificates.display()
         );
+        // The old build creates the cluster. At each later start, a flag overrides this file.
+        let config = directory.path().join("old-build.toml");
+        fs::write(&config, format!("test-max-level = {}", MAX_LEVEL - 1)).unwrap();
         let flags = format!(
-            "{common_flags} --store {} --snapshot-every-entries 300 --snapshot-keep-entries 30 --group-session-timeout 10s",
+            "{common_flags} --config {} --store {} --snapshot-every-entries 300 --snapshot-keep-entries 30 \
+             --group-session-timeout 10s",
+            config.display(),
             store.display()
         );
 
@@ -237,7 +243,7 @@ impl Nodes {
     fn start_node(&mut self, node: NodeId) {
         self.exhausted.remove(&node);
         let host = &self.hosts[&node];
-        let max_level = quorate_metadata::MAX_LEVEL - u32::from(!host.is_upgraded);
+        let max_level = MAX_LEVEL - u32::from(!host.is_upgraded);
         let flags = ["--test-max-level", &max_level.to_string()];
         let result = self
             .processes
